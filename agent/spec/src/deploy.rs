@@ -231,11 +231,12 @@ fn read_deploy_source(project: ProjectName, fields: &Fields) -> Result<DeploySou
         tag: fields.read("tag", pattern)?,
         // The domain name under which the project is served.
         public: fields.read("public", public_name)?,
+        // Which branches get a temporary deployment of their own. The caller sets this.
         previews: None,
-        // Only the cluster sets this, for a project that is itself the preview of a branch.
+        // Set only in such a temporary deployment, by the cluster.
         preview: None,
         build_args: fields.read("build_args", string_list)?,
-        // What the project may share with its other environments, like staging.
+        // Host names, paths or volumes that both production and staging may use.
         share: fields.read("share", string_list)?,
     })
 }

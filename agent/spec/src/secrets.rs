@@ -46,8 +46,8 @@ pub(crate) fn text_or_secret_list(at: &str, value: &Value) -> Result<Vec<TextOrS
 /// Reads a string, a secret, or a string with secrets inside it. The last arrives as a list like
 /// `["postgres://app:", { secret: "password" }, "@db"]`.
 ///
-/// Such a list is joined into a template, which a node later fills in. The template is returned as
-/// `TextOrSecret::Secret`, because the filled-in text is as confidential as a secret.
+/// Such a list is joined into a template, which a node later fills in. `TextOrSecret::Secret` holds
+/// either a secret's name or such a template, because the filled-in text is confidential too.
 pub(crate) fn text_with_secrets(at: &str, value: &Value) -> Result<TextOrSecret, String> {
     let parts = match value {
         Value::Array(parts) if parts.iter().any(Value::is_object) => parts,
@@ -57,7 +57,8 @@ pub(crate) fn text_with_secrets(at: &str, value: &Value) -> Result<TextOrSecret,
     for part in parts {
         let mut part = part.clone();
 
-        // A secret inside a JSON string must be escaped. Its field `json` says how many times.
+        // If the text is JSON, the secret's value must be escaped. JSON can be nested in a string
+        // of other JSON, so the field `json` gives the number of levels.
         let json_field = part.as_object_mut().and_then(|secret| secret.remove("json"));
         let json_depth = match json_field {
             Some(depth) => integer(at, &depth, 0_u8, 4)?.into(),

@@ -44,9 +44,9 @@ fn read_strategy(update: &Fields, defaults: &UpdateSpec) -> Result<UpdateSpec, S
         // Also record what the user wrote explicitly, to tell it from the defaults later.
         written_rollback: rollback,
         written_start_first: explicit_start_first,
-        // If the service has volumes, an explicit `start-first` also lets the old and the new task
-        // write to the same data. Whether it has any is known only later, when the image's
-        // `VOLUME`s are added. The cluster then keeps either this field or `written_start_first`.
+        // With volumes, an explicit `start-first` also lets the old and the new task write to the
+        // same data. The image may add volumes later, so set both fields for now. The cluster keeps
+        // `shares_data` if the service has volumes, and otherwise `written_start_first`.
         shares_data: explicit_start_first,
     })
 }

@@ -175,10 +175,11 @@ pub struct SettingsChange {
 pub struct TrustedProxies(#[n(0)] pub Option<Vec<AddressRange>>);
 
 impl SettingsChange {
-    /// Returns the kind (the generation of log commands) that a node must understand to apply this
-    /// change, which is that of the newest field that is set. An older build would silently ignore
-    /// such a field. For example, a build that ignored the launch parameters would launch a
-    /// different machine.
+    /// Returns the oldest version of the log's format that can express this change. A node that
+    /// knows only an older version would silently ignore some of the settings.
+    ///
+    /// Each arm gives the version in which its settings were introduced. The highest comes first,
+    /// so that it wins if a change has several settings.
     pub fn kind(&self) -> u32 {
         match self {
             SettingsChange { heartbeat: Some(_), .. } => 10,

@@ -13,9 +13,11 @@ impl NetworkTable {
     /// the service in the caller's project wins.
     pub fn fixed_addresses_for(&self, caller: &str) -> BTreeMap<Ipv4Address, Ipv4Address> {
         let mut translations = BTreeMap::new();
+        // A member is one service's entry in the network table.
         let Some(caller_member) = self.services.get(caller) else { return translations };
 
-        // Do not translate an address that really belongs to a service which the caller may reach.
+        // Each service owns some blocks of real addresses. A fixed address that lies in such a
+        // block is not translated, if the caller may reach that service.
         let is_assigned = |address: &Ipv4Address| {
             let mut members = self.services.iter();
             members.any(|(name, candidate)| {
@@ -25,6 +27,8 @@ impl NetworkTable {
 
         for (name, member) in &self.services {
             for (network, fixed_address) in &member.fixed_addresses {
+                // The third condition breaks ties: the first service to declare an address gets it,
+                // unless a service of the caller's own project declares it too.
                 if caller_member.networks.contains_key(network)
                     && !is_assigned(fixed_address)
                     && (!translations.contains_key(fixed_address)

@@ -207,8 +207,8 @@ impl ProjectChange {
             // Only the project's script may change a service's declaration, or reject its update.
             ServiceSet { .. } | ServiceReject(_) => CommandTopic::Service(project),
 
-            // Only administrators may request these operations. (`ServicesAccept` confirms that
-            // services need no longer listen on their earlier ports.)
+            // Only administrators may request these operations on services, secrets and the
+            // project.
             ServicesAccept(_)
             | ImagesPulled(_)
             | StopTimeout { .. }
@@ -220,21 +220,22 @@ impl ProjectChange {
             | SecretRemove(_)
             | SecretsRollback(_)
             | Links { .. } => CommandTopic::Cluster,
-            // Only administrators may choose which git commit to deploy. Otherwise a script could
-            // choose an unreviewed commit, such as one from a pull request.
+            // A request to deploy a certain git commit. Only administrators may make it. Otherwise
+            // a script could choose an unreviewed commit, such as one from a pull request.
             DeployWish(_) => CommandTopic::Cluster,
 
             // The leader records what the project's script has declared.
             Declare { .. } => CommandTopic::Declaration(project),
-            // Only the leader issues certificates to tasks that deploy from git, and updates the
-            // preview deployments of branches.
+            // Only the leader issues the certificate with which a task deploys from git
+            // (`DeployPass`), and updates the preview deployments of branches.
             DeployPass(_) | PreviewsDue => CommandTopic::Leader,
 
-            // Only the leader runs the script, so only the leader records how that went.
+            // Only the leader runs the script, so only the leader records the results. `ScriptLed`
+            // says that the script's `leader()` hook has completed.
             ScriptError(_) | ScriptLed(_) | Hooks(_) | SecretsGenerated(_) => CommandTopic::Leader,
 
-            // A client sends a separate request, which the leader turns into one of these changes,
-            // for example by encrypting the secrets in it.
+            // The leader builds these from a client's request, for example by encrypting its
+            // secrets. `LimitedReturn` is a rollback within a deploy certificate's permissions.
             SecretSet { .. } | SecretsSet(_) | Apply(_) | LimitedReturn { .. } | Run(_) => {
                 CommandTopic::Leader
             }
@@ -253,8 +254,8 @@ impl ProjectChange {
             // These depend on the options that the services use.
             Declare { declaration, .. } => declaration.kind().max(6),
             ServiceSet { spec, .. } => spec.kind().max(6),
-            // The key-value store, the modules, the outcome of running the script, and the
-            // project's removal.
+            // The key-value store, the modules, the project's removal, and the script's outcome: an
+            // error, or the completion of its `leader()` hook (`ScriptLed`).
             KvSet { .. }
             | KvDelete(_)
             | ModulesPut(_)
@@ -263,8 +264,9 @@ impl ProjectChange {
             | ScriptLed(_)
             | Remove => 6,
             ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) => 8,
-            // Deploys from git, with their reports, requests and certificates, came in 8. Previews
-            // of branches came in 9, and dates for the branches in 10.
+            // Deploys from git came in 8, with their reports, requests for a commit (`DeployWish`)
+            // and certificates (`DeployPass`). Previews of branches came in 9, and their dates in
+            // 10.
             DeployReport(super::deploy::DeployReport::DatedBranches(..)) => 10,
             DeployReport(super::deploy::DeployReport::Branches(_)) | PreviewsDue => 9,
             DeployReport(_) | DeployWish(_) | DeployPass(_) => 8,
@@ -273,8 +275,9 @@ impl ProjectChange {
             PlannedReturn { .. } => 11,
             // The script's callbacks can reject an update, and the leader keeps records of them.
             ServiceReject(_) | Hooks(_) => 11,
-            // Storing a version of the project (`Apply`) and rolling back to one (`ReturnTo`,
-            // `LimitedReturn`) came in 8. Check the later fields of `Apply` from newest to oldest.
+            // Storing a version of the project (`Apply`) came in 8. So did a rollback (`ReturnTo`),
+            // also one with restricted permissions (`LimitedReturn`). `Apply` got more fields
+            // later.
             Apply(version) if version.base.is_some() || version.evaluation.is_some() => 11,
             Apply(version) if version.has_variables() => 10,
             Apply(version) if version.author.is_some() || version.subject.is_some() => 9,
@@ -315,13 +318,14 @@ impl ProjectChange {
             | ServiceReject(_)
             | StopTimeout { .. }
             | PortsRetry => false,
-            // Bookkeeping of deploys from git.
+            // Deploys from git: reports, requests for a commit, certificates, and due previews.
             DeployReport(_) | DeployWish(_) | DeployPass(_) | PreviewsDue => false,
-            // Bookkeeping of the script's runs.
+            // The script's runs: its error, the completion of its `leader()` hook, and its
+            // callbacks.
             ScriptError(_) | ScriptLed(_) | Hooks(_) => false,
             // Deletions.
             KvDelete(_) | SecretRemove(_) | Remove => false,
-            // Rollbacks to something that is stored already.
+            // Rollbacks (also called returns) to something that is stored already.
             ModulesRollback
             | SecretsRollback(_)
             | ReturnTo(_)

@@ -1,6 +1,6 @@
-//! Claims: what a service takes from the cluster or its nodes by a name that is the same in every
-//! project, like a bind mount or a public host. Staging and production come from one file, so both
-//! would take the same thing.
+//! A *claim* is a cluster-wide resource that a service uses, like the host name `example.org` or
+//! the bind mount `/srv/data`. Such names have no project prefix. So if staging and production are
+//! deployed from the same file, both would use the same resource.
 
 use super::project::ProjectName;
 use crate::services::{container::MountSource, service::ServiceSpec};

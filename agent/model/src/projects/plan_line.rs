@@ -160,7 +160,8 @@ impl PlannedChange {
         }
     }
 
-    /// Returns what changes, as text for the user: `service web`.
+    /// Returns the label that begins this line of the plan, like `service web`. The details of the
+    /// change are printed after it.
     pub fn subject(&self) -> String {
         match self {
             ClusterChanged { .. } => "cluster".into(),
@@ -171,22 +172,25 @@ impl PlannedChange {
                 format!("service {service}")
             }
             SecretsChanged { stack, .. } => format!("secrets of {stack}"),
-            // The next four lines are followed by names of Compose variables: those read from the
-            // user's shell, those that keep the cluster's value, those not sent because the local
-            // value is outdated, and those that are sent.
+            // Compose variables that were read from the user's shell.
             ShellRead { .. } => "from the shell".into(),
+            // Compose variables that keep the cluster's value.
             VariablesKept { .. } => "kept as stored in the cluster".into(),
+            // Compose variables that are not sent, because the local value is outdated.
             VariablesHeldBack { .. } => "held back".into(),
+            // Compose variables that are sent.
             VariablesGiven { .. } => "variables from this folder".into(),
             // The most that the cluster's machines can cost.
             HighestPrice { .. } => "highest price".into(),
             FileRead { .. } => "from outside of the folder".into(),
             FolderShared { path, .. } => format!("folder {path}"),
+            // Files under a mounted path for which an upload has no effect, or is skipped.
             FilesHeld { path, .. } | FilesUnsent { path, .. } | PathKept { path, .. } => {
                 format!("files {path}")
             }
             SourceChanged { image } => format!("image {image}"),
             KeyAdded { key, .. } | KeyChanged { key, .. } => format!("key {key}"),
+            // "Copies" are backups, and their "place" is where they are stored.
             CopiesChanged { .. } => "backups of volumes".into(),
             DefaultPlaceChanged { projects, .. } => format!("backups of {}", projects.join(", ")),
             VolumeCopiesChanged { volume, .. }

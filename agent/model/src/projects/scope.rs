@@ -88,7 +88,8 @@ pub struct UntouchedServices {
 
 impl VersionScope {
     /// Parses the file `.scope`. Each line is a keyword, followed by its arguments, like `only
-    /// web`. Unknown keywords are skipped, so that later releases can add some.
+    /// web`. Each keyword sets one independent field. Keywords are stored, so they cannot follow
+    /// the renaming of a field. Unknown keywords are skipped, so that later releases can add some.
     pub fn parse(text: &str) -> VersionScope {
         let mut scope = VersionScope::default();
         for line in text.lines() {
@@ -105,7 +106,7 @@ impl VersionScope {
                 // The networks and volumes that the project may share with other projects.
                 "network" => _ = scope.networks.insert(rest.to_owned()),
                 "volume" => _ = scope.volumes.insert(rest.to_owned()),
-                // `--share`: what the project may share with its other environments, like staging.
+                // `--share`: a host name, path or volume that both production and staging may use.
                 "share" => _ = scope.shared.insert(rest.to_owned()),
                 // For an environment such as staging: the project of which it is a variant.
                 "production" => scope.production = Some(rest.to_owned()),
@@ -133,8 +134,8 @@ impl VersionScope {
         scope
     }
 
-    /// Returns the content of the file `.scope`, which [`VersionScope::parse`] reads and explains.
-    /// Each line is a keyword, followed by its arguments, like `only web`.
+    /// Returns the content of the file `.scope`. Each line is a keyword, followed by its arguments,
+    /// like `only web`.
     pub fn serialize(&self) -> String {
         let mut text = String::new();
 
@@ -146,7 +147,7 @@ impl VersionScope {
             ("remove", &self.removed),
             ("network", &self.networks),
             ("volume", &self.volumes),
-            // What the project may share with its other environments, like staging.
+            // Host names, paths or volumes that both production and staging may use.
             ("share", &self.shared),
         ];
         for (keyword, names) in sets {
@@ -155,8 +156,11 @@ impl VersionScope {
 
         // Boolean options get a line without arguments if they are set.
         let flags = [
+            // Do not wait for dependencies.
             ("ignore-order\n", self.ignores_order),
+            // Do not look up the tags of running images again.
             ("keep-images\n", self.keeps_images),
+            // `disco restart`: containers keep the files that they have written.
             ("keep-containers\n", self.keeps_containers),
             // The project's files refer to its own address, as `DEPLOY_URL` or `DEPLOY_DOMAIN`.
             ("knows-address\n", self.uses_deploy_url),
@@ -206,16 +210,19 @@ impl VersionScope {
         &self,
         services: &mut BTreeMap<String, ServiceSpec>,
     ) -> BTreeSet<String> {
+        // `self.only` has the services that the user has named. `selected` adds their dependencies,
+        // if the deploy includes those.
         let selected = self.selected_services(services);
         let left_out = services
             .extract_if(.., |name, _| !selected.is_empty() && !selected.contains(name))
             .map(|(name, _)| name)
             .collect();
 
-        // The user has asked to ignore dependencies.
+        // The user has asked not to wait for dependencies.
         if self.ignores_order {
             for spec in services.values_mut() {
-                // `after` lists the services that must start first. Keep only the selected ones.
+                // `after` lists the services that must start first. Wait only for those that the
+                // user has named.
                 let is_selected = |name: &String, _: &mut WaitCondition| self.only.contains(name);
                 if let Some(after) = &mut spec.after {
                     after.retain(is_selected);

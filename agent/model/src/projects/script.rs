@@ -261,8 +261,8 @@ impl ScriptRecord {
     /// Returns the number of the version that a rollback from the version `module_set` leads to.
     /// If version 4 was running when the user applied version 5, a rollback from 5 leads to 4.
     pub fn previous_of(&self, module_set: &ModuleSet) -> Option<u32> {
-        // The field `version` is the index of the Raft log entry that stored a version, and
-        // `number` is what users see. The current version is the one that was chosen last.
+        // A version has two identifiers: `number`, which users see, and `version`, an internal id.
+        // `self.version` identifies the one that was last applied or rolled back to.
         let is_current = module_set.version == self.version;
 
         // After an automatic rollback, another rollback changes nothing. Otherwise
@@ -271,13 +271,14 @@ impl ScriptRecord {
             return module_set.number;
         }
 
-        // Older releases recorded neither numbers nor predecessors, so use the order of storage.
+        // A version from an old release has no number and no `previous`. Go back to the version
+        // that was stored just before it.
         if module_set.number.is_none() {
             return self.number_stored_before(module_set);
         }
 
-        // A version is deployed once its script has run successfully. If the script failed, an
-        // earlier version is still running, so go back to that one.
+        // `deployed_number` is the last version whose script ran successfully. If the current
+        // script has failed, that version is still running, so go back to it.
         let is_deployed = module_set.number == self.deployed_number;
         let has_script_failed = !self.error.is_empty();
         if is_current && !is_deployed && has_script_failed {
@@ -362,8 +363,8 @@ impl Declaration {
     /// declaration, which is the version that added its newest option. A manager that knows only
     /// an older format would silently ignore that option.
     pub fn kind(&self) -> u32 {
-        // Every declaration needs at least format 2, which introduced scripts. The cluster-wide
-        // settings in it raise this only if they need format 7 or later.
+        // Format 2 introduced scripts, so it is the minimum. The cluster-wide settings that formats
+        // 7 and later have added raise it. Older settings do not count.
         let settings_kind = self.settings.kind();
         let mut kind = if settings_kind >= 7 { settings_kind } else { 2 };
 
@@ -430,13 +431,13 @@ impl Declaration {
         containers.flat_map(|container| container.missing_files()).map(String::from).collect()
     }
 
-    /// Prefixes the names of services and volumes with the name of `project`, as the cluster's
-    /// state needs them.
+    /// Prepares a script's declaration for storage in the cluster's state, in two ways. First, it
+    /// prefixes the names of services and volumes with `project`: `db` becomes `blog/db`.
     ///
-    /// Also sets each container's lease: how long it may run without contact with the leader, so
-    /// that it has stopped before a replacement starts. A container needs a lease if one of its
-    /// volumes can fail over to another node, or if its service must never run twice
-    /// (`at_most_one`). The shortest lease applies.
+    /// Second, if the declaration has volume options (`backups`), it sets each container's lease.
+    /// That is how long the container may run without contact with the leader, so that it has
+    /// stopped before a replacement starts. A lease is needed if a volume can fail over to another
+    /// node, or if the service must never run twice. The shortest one applies.
     pub fn with_full_names(self, project: &ProjectName) -> Declaration {
         let services = self.services.into_iter().map(|(name, mut spec)| {
             let at_most_one_lease_ms =
@@ -454,7 +455,7 @@ impl Declaration {
         });
         let services = services.collect();
 
-        // `backups` has all options of volumes, also their sizes and cloud disks.
+        // Prefix the volume names in the three maps: backup options, size limits and cloud disks.
         let mut backups = self.backups;
         if let Some(backups) = &mut backups {
             backups.volumes = core::mem::take(&mut backups.volumes)

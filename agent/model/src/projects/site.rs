@@ -1,8 +1,8 @@
 //! Changes the domain names under which a project from a git repository is served.
 //!
-//! `cluster.deploy({ git, public })` in cluster.js deploys the services of a git repository. The
-//! repository's files may name domains like `example.org` and `api.example.org`, of which one is
-//! the *main host*. The option `public` replaces that host with a domain of the cluster's owner.
+//! The repository's files may name domains like `example.org` and `api.example.org`. The site's
+//! front page, here `example.org`, is on the *main host*. With `cluster.deploy({ git, public })`,
+//! the cluster's owner replaces that host with a domain of their own.
 
 use super::project::ProjectName;
 use crate::{
@@ -18,8 +18,8 @@ pub const SITE_SERVICE: &str = "web";
 /// main host. For example, if `site` is `shop.test`, then `example.org` becomes `shop.test`, and
 /// `api.example.org` becomes `api.shop.test`.
 ///
-/// Services with a domain name also stop publishing their web port on the nodes. If the main host
-/// changes, their redirects are dropped.
+/// Services with a domain name also stop publishing their web port on the nodes. Clients use the
+/// name instead, and the port could conflict with another project's.
 pub fn move_site(services: &mut BTreeMap<String, ServiceSpec>, site: &PublicName) {
     let Some(old_main_host) = main_host(services, &site.host) else { return };
 
@@ -32,6 +32,7 @@ pub fn move_site(services: &mut BTreeMap<String, ServiceSpec>, site: &PublicName
         }
         let Some(public) = &spec.public else { continue };
 
+        // The host changes. Drop the redirects, and rename the other routes.
         let mut routes = routes_without_redirects(public);
         for name in routes.iter_mut().flat_map(|route| &mut route.names) {
             move_name(name, &old_main_host, site);

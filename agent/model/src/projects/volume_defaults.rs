@@ -15,7 +15,7 @@ impl Declaration {
     /// both, unless it has its own. All names must already have the project's prefix, like
     /// `blog/data`.
     pub fn apply_volume_defaults(&mut self, project: &ProjectName) {
-        // Despite its name, `backups` has all options of volumes, including size and failover.
+        // `backups` holds every option of the volumes: backups, size and failover.
         let Some(options) = &mut self.backups else { return };
         let is_volume_name = |name: &str| !is_pattern(&project.short_name(name));
         if options.volumes.keys().all(|name| is_volume_name(name)) {
@@ -45,6 +45,8 @@ impl Declaration {
         options.volumes.retain(|name, _| is_volume_name(name));
         options.sizes.retain(|name, _| is_volume_name(name));
 
+        // A volume may have inherited failover. Its containers must then stop soon after losing
+        // contact with the leader, before another node takes the volume over.
         self.shorten_leases_for_failover();
     }
 

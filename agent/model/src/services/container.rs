@@ -657,11 +657,11 @@ impl fmt::Display for Mount {
             f.write_str(" (tmpfs)")?;
         }
         match &self.source {
-            // For files that were uploaded from the project's folder, add the start of their
-            // digest, so that an edit shows as a change of the mount.
+            // These files are uploaded from the project's folder, and `packed` identifies the
+            // upload. Add the start of its digest, so that an edit shows as a change of the mount.
             MountSource::Local(files) => {
                 let Some(content) = &files.packed else { return Ok(()) };
-                // A volume from an earlier release is filled only once, so an edit changes nothing.
+                // Omit the digest if the container never sees later uploads.
                 if !files.follows_uploads() {
                     return Ok(());
                 }

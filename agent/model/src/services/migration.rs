@@ -36,9 +36,8 @@ impl ServiceSpec {
             command: self.migration_command.clone()?,
             command_secrets: None,
             logs: self.logs.clone(),
-            // This field also marks the job as a migration, so that it is not placed on a node
-            // whose release is too old to run migrations. Such a node would start nothing, and wait
-            // for a user to send a command.
+            // The job runs `command`. This second copy marks it as a migration, so that it is
+            // placed only on nodes whose release supports migrations.
             migration_command: self.migration_command.clone(),
             stop_signal: self.stop_signal,
             stop_timeout_ms: self.stop_timeout_ms,

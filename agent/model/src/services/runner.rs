@@ -1,10 +1,10 @@
-//! The messages that the daemon and its runner exchange over a Unix socket. Each message is
-//! preceded by a four-byte length.
+//! The messages between the daemon and its runner, a separate process that runs the tasks and
+//! outlives the daemon. Also describes such long-lived (*resident*) processes after an upgrade.
 //!
-//! The daemon begins with `Hello` and gets the state of every task that the runner knows. Then it
-//! makes calls. The runner confirms each call with `Done`. After a broken connection, the daemon
-//! repeats the calls that were not confirmed, with the same ids, so the runner must not start a
-//! task twice for one id.
+//! Each message on their Unix socket follows a four-byte length. The daemon sends `Hello`, gets the
+//! state of all tasks, and then makes calls, which the runner confirms with `Done`. After a broken
+//! connection it repeats unconfirmed calls with the same ids, and no task may start twice for one
+//! id.
 
 use crate::{
     base::{
@@ -591,6 +591,7 @@ impl OldProcess {
             OldProcessCause::Pending,
             OldProcessCause::HasConnections,
             OldProcessCause::NeedsRoot,
+            // It gets its executable from the runner, which only root may replace.
             OldProcessCause::FollowsRunner,
             OldProcessCause::Failed(failure.into()),
         ];

@@ -209,9 +209,10 @@ impl Default for ServiceSpec {
             logs: None,
             log_bytes_max: None,
             user: None,
-            // SIGTERM. The user has not chosen it explicitly, so an image's stop signal overrides
-            // it.
+            // SIGTERM, unless the image has a stop signal.
             stop_signal: 15,
+            // Set only if the user writes SIGTERM explicitly, which then overrides the image's
+            // signal.
             declares_sigterm: None,
             stop_timeout_ms: 10_000,
             env: BTreeMap::new(),
@@ -220,6 +221,7 @@ impl Default for ServiceSpec {
             memory: None,
             cpus_milli: None,
             labels: BTreeMap::new(),
+            // Services whose nodes this one should stay away from.
             avoid: Vec::new(),
             restart: RestartSpec { policy: RestartPolicy::Always, backoff_ms: 500, max: None },
             // A task without a health check counts as running after this time.
@@ -238,11 +240,14 @@ impl Default for ServiceSpec {
             deploy: None,
             public: None,
             reserve: None,
+            // Services whose restart also restarts this one.
             restart_with: None,
             spread_zones: None,
             networks: None,
             sleep_ms: None,
+            // Set only for an image build: the node that runs it.
             builds_on: None,
+            // Whether machines that volunteers lend may get the service's secrets and volumes.
             on_volunteers: None,
             placement: None,
         }

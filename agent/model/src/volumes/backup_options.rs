@@ -297,12 +297,14 @@ impl BackupOptions {
     fn check_mirrors(&self) -> Result<(), BackupsError> {
         for (name, options) in self.volumes.iter().filter(|(_, options)| options.mirrors.is_some())
         {
+            // `mirrors` counts all nodes that hold the volume: the original and its one mirror.
             if options.mirrors != Some(2) {
                 return Err(BackupsError::Mirrors(name.clone()));
             }
             if !self.sizes.contains_key(name) {
                 return Err(BackupsError::MirrorsWithoutSize(name.clone()));
             }
+            // `restore_after_ms` is the script's option to restore a backup on the loss of a node.
             if options.restore_after_ms.is_some() {
                 return Err(BackupsError::MirrorsWithOnLoss(name.clone()));
             }
@@ -406,8 +408,9 @@ impl Bucket {
             return Err(BackupsError::BucketEndpoint);
         }
 
-        // The credentials come from the nodes' AWS role, or from the secret that `key` names. A
-        // script must not name another project's secret, which `key_owner` would do.
+        // The credentials come from the nodes' AWS role, or from the secret that `key` names.
+        // `key_owner` selects another project's secret. Only the cluster may set it, so refuse it
+        // here.
         let has_credentials = self.uses_role() || is_secret_name(&self.key);
         if has_credentials && self.key_owner.is_none() {
             Ok(())

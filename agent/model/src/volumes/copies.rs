@@ -226,8 +226,8 @@ impl Repository {
             name: name.into(),
             failures: 0,
             is_full: false,
-            // Related volumes are backed up together, as a group. The pair is the group's first
-            // volume and the position in the group. A new repository forms a group of its own.
+            // Related volumes are backed up together, as a group. This is the number of the group's
+            // first volume, and our index in the group. For now, the volume is alone.
             group_position: (volume, 0),
             newest: None,
             is_due: false,

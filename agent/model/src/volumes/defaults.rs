@@ -16,10 +16,11 @@ pub fn is_pattern(name: &str) -> bool {
 impl BackupOptions {
     /// Gives `volume` the options of `pattern` (`*` or `SERVICE:*`), unless it has its own.
     ///
-    /// There are three groups of options: failover, backups and size. For example, a volume with
-    /// its own backup schedule keeps all its backup options, but still inherits the size.
+    /// Three groups of options are inherited independently: failover, backups and size. For
+    /// example, a volume with its own backup schedule still inherits the size.
+    ///
     /// `without_failover` lists the volumes and patterns for which the user has turned failover
-    /// off.
+    /// off. If it has `pattern`, this adds `volume` to it.
     pub(crate) fn inherit(
         &mut self,
         volume: &str,
@@ -33,9 +34,8 @@ impl BackupOptions {
             without_failover.insert(volume.into());
         }
 
-        // A volume can fail over to another node by moving its cloud disk, by switching to a
-        // mirror, or by restoring a backup. If it has chosen one of these, or "off", it keeps that
-        // choice.
+        // Failover: the volume keeps its own choice, if it has made one. The choices are a movable
+        // cloud disk, a mirror, restoring a backup (`restore_after_ms`), and "off".
         let own = self.for_volume(volume);
         let has_disk = self.disks.contains_key(volume);
         let has_mirror_or_restore = own.mirrors.is_some() || own.restore_after_ms.is_some();
@@ -43,9 +43,9 @@ impl BackupOptions {
             has_disk || has_mirror_or_restore || without_failover.contains(volume);
         let failover = if has_own_failover { own } else { inherited };
 
-        // Next, choose the backup options. The volume has its own if they differ from the default,
-        // `NIGHTLY`. The two failover fields are in the same struct, so clear them for this
-        // comparison.
+        // Backups: `NIGHTLY` is the default, so a volume with exactly these options has chosen
+        // none, and inherits. The struct also has the two failover fields, so leave them out when
+        // comparing.
         let own_backups =
             VolumeBackupOptions { restore_after_ms: None, mirrors: None, ..own.clone() };
         let mut merged = if own_backups == NIGHTLY { inherited.clone() } else { own_backups };
@@ -56,7 +56,7 @@ impl BackupOptions {
             self.volumes.insert(volume.into(), merged);
         }
 
-        // A cloud disk has a size of its own.
+        // Size: inherit it, unless the volume has one, or is on a cloud disk, which sets the size.
         if !has_disk && let Some(bytes) = self.sizes.get(pattern).copied() {
             self.sizes.entry(volume.into()).or_insert(bytes);
         }

@@ -107,8 +107,9 @@ impl FileList {
         list
     }
 
-    /// Adds one line of the stored list to `self`. Returns `None` if the line is malformed, and
-    /// ignores a line of an unknown kind.
+    /// Parses one line of the text file that is stored with cluster.js and lists the uploaded
+    /// paths. Adds its content to `self`. Returns `None` if the line is malformed, and ignores a
+    /// line of an unknown kind.
     ///
     /// Each line has the form `KIND FIRST SECOND PATH`. The meaning of the two middle columns
     /// depends on the kind, and unused ones contain `-`.
@@ -122,14 +123,15 @@ impl FileList {
             || Some(PackedContent { image: first.parse().ok()?, layer: second.parse().ok()? });
 
         match kind {
-            // An uploaded file or folder, with the digests of its image and its layer. A folder
-            // whose content was not sent has no digests.
+            // `file IMAGE LAYER PATH`, and the same for `folder`: the digests of an upload. A
+            // folder whose content was not sent has no digests.
             "file" => _ = self.contents.insert(path, LocalPathContent::File(packed()?)),
             "folder" if first == "-" => {
                 _ = self.contents.insert(path, LocalPathContent::Folder(None))
             }
             "folder" => _ = self.contents.insert(path, LocalPathContent::Folder(Some(packed()?))),
-            // A digest of the content without the modification times, to detect real changes.
+            // `fingerprint - DIGEST PATH`: a digest without modification times, to detect real
+            // changes.
             "fingerprint" => _ = self.fingerprints.insert(path, second.parse().ok()?),
             // The path is not uploaded, because the node has it: either the node runs on the user's
             // machine, or the project has moved here from Docker on the same server.
@@ -143,9 +145,9 @@ impl FileList {
             // A folder that holds keys, and lies below an `on-node` path. Containers see it as
             // empty.
             "hidden" => _ = self.hidden.insert(path),
-            // The user has agreed that this upload may replace files that a service has changed.
-            // The node uses each consent (`id`) once. Volumes are numbered in order of creation,
-            // and the consent covers only those that existed then, up to `newest_volume`.
+            // `overwrite ID NEWEST_VOLUME PATH`: the user allows this upload to replace files that
+            // a service has changed. The id lets the node do that only once. The permission does
+            // not cover volumes created later, which have a higher number than `NEWEST_VOLUME`.
             "overwrite" => {
                 let consent = OverwriteConsent {
                     id: first.parse().ok()?,
@@ -195,9 +197,9 @@ impl FileList {
         for (path, digest) in &self.fingerprints {
             text += &format!("fingerprint - {digest} {path}\n");
         }
-        // The uploads that, with the user's consent, may replace files that a service has changed.
-        // The node uses each consent (`id`) once. Volumes are numbered in order of creation, and
-        // the consent covers only those that existed then, up to `newest_volume`.
+        // The user allows these uploads to replace files that a service has changed. The `id` lets
+        // the node do that only once. The permission does not cover volumes created later, which
+        // have a higher number than `newest_volume`.
         for (path, OverwriteConsent { id, newest_volume }) in &self.overwrite {
             text += &format!("overwrite {id} {newest_volume} {path}\n");
         }
@@ -212,8 +214,8 @@ impl FileList {
             text += &format!("hidden - - {path}\n");
         }
 
-        // If the project was migrated from Docker on the same server, its folders stay where they
-        // are on that server. Some of them are backed up like volumes.
+        // A project that has `moved` from Docker on the same server keeps its folders where they
+        // are. Some of them are backed up like volumes.
         for (path, node_path) in &self.moved {
             text += &format!("moved - - {path}\t{node_path}\n");
         }
@@ -435,20 +437,20 @@ impl ServiceSpec {
     /// Returns a report for each mount whose changed files have not reached its volume, because the
     /// node's runner (the process that starts tasks) is too old.
     ///
-    /// An upload by `disco restart` must not delete any file in the volume. An old runner does not
-    /// know that, and would delete files as for a normal deploy. So
-    /// [`Self::withhold_restart_uploads`] takes such an upload out of the spec, and puts the
-    /// placeholder `WITHHELD` in place of its fingerprint.
+    /// `disco restart` uploads edited files, so that the restarted service sees them. Unlike a
+    /// deploy, it must not delete any file in the volume, but an old runner would do so. The upload
+    /// is therefore removed from the spec for such a runner. The mount's fingerprint is then set to
+    /// the special value `WITHHELD`, which this function looks for.
     pub fn withheld_uploads(&self) -> Vec<WithheldFiles> {
         let mounts = self.container.iter().flat_map(|container| &container.mounts);
         let report = |mount: &Mount| match &mount.source {
             MountSource::Local(files) if files.fingerprint == Some(WITHHELD) => {
                 Some(WithheldFiles {
                     path: files.declared_path().to_owned(),
-                    // No files were compared, so there are none to count or name. `restart_limit`
-                    // gives the reason why the upload was not applied.
+                    // No files were compared, so there are none to count or name.
                     count: 0,
                     names: Vec::new(),
+                    // The reason why the restart could not apply the upload.
                     restart_limit: Some(RestartLimit::OldRunner),
                 })
             }

@@ -183,8 +183,9 @@ impl WrittenFolder {
             return None;
         }
 
-        // Ignore an unidentified container that only mounts a parent of this folder. For example,
-        // the sandbox of a desktop program has all of /home.
+        // Ignore a container of unknown origin that only mounts a parent of this folder, such as a
+        // desktop program's sandbox with all of /home. Do not ignore it if its mounts suggest that
+        // it runs our service.
         let is_same_service = self.is_same_service(neighbour, project_folder);
         let is_unidentified = matches!(neighbour.identity, NeighbourIdentity::Unknown { .. });
         let mounts_only_parents = !sources.any(|source| contains(&self.path, source));
@@ -196,6 +197,8 @@ impl WrittenFolder {
             service: self.service.clone(),
             path: self.path.clone(),
             other: format!("{neighbour}"),
+            // Flag a second instance of our service, unless the user has allowed that with the
+            // option `other_writers`.
             is_second_writer: is_same_service && !self.allows_others,
             is_running: neighbour.is_running,
         })
@@ -238,9 +241,9 @@ impl WrittenFolder {
         }
     }
 
-    /// Guesses from one mount whether another container runs the same service as ours. `self` is
-    /// our bind mount. The other container mounts the machine's path `source` at `target`.
-    /// `project_folder` is the folder of our Compose file.
+    /// Guesses from one mount whether another container runs the same service as ours. We mount the
+    /// machine's path `self.path` at `self.target`, and the other container mounts `source` at
+    /// `target`. `project_folder` is the folder of our Compose file.
     fn looks_like_own_mount(
         &self,
         source: &str,
@@ -255,9 +258,9 @@ impl WrittenFolder {
             return true;
         }
 
-        // Suppose that the project folder is `/srv/blog`. An overlapping mount of `/srv/blog/db`
-        // counts, whatever its target. A mount of `/srv/blog` itself counts only if that is our
-        // source too.
+        // A source inside our project folder, like `/srv/blog/db`, suggests the same Compose file,
+        // whatever the target. A mount of the whole folder `/srv/blog` says less, because it
+        // overlaps with every mount inside it. So it counts only if we mount the whole folder too.
         let Some(project_folder) = project_folder else { return false };
         if source == project_folder { is_same_source } else { contains(project_folder, source) }
     }

@@ -97,7 +97,9 @@ impl ConstraintKind {
         match self {
             ConstraintKind::Volume => format!("`disco volume move {name} NODE` moves it"),
             ConstraintKind::Folder => format!("copy {name} to the other node"),
-            // The service may run wherever the folder has files, so the old folder must go.
+            // A bind mount that replicas write to (`NewFolder`: nothing is written yet). They may
+            // run on any node that has files at this path, so the old node's folder must be
+            // renamed.
             ConstraintKind::WrittenFolder | ConstraintKind::NewFolder => format!(
                 "stop the service, copy {name} to the other node, and rename it on the old one; \
                  if the nodes share it, set {exemption}"
@@ -110,6 +112,7 @@ impl ConstraintKind {
             ConstraintKind::Device => {
                 format!("on another node with such a device, {}", cdi_hint(name))
             }
+            // The service requires a node by name, or prefers one (`Home`).
             ConstraintKind::NamedNode | ConstraintKind::Home => {
                 "name the other node in `place.node` or `node.hostname`".into()
             }

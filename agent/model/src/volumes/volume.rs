@@ -547,14 +547,19 @@ impl VolumeChange {
             },
             Mirror { change, .. } => change.kind(),
 
-            // The other changes, from the newest format to the oldest.
+            // The other changes, from the newest format to the oldest. A pattern like `is_failover:
+            // Some(_)` tests only whether that later field is present; its value does not matter.
             FromCopy { is_failover: Some(_), .. }
             | Unpacked { images: Some(_), .. }
             | FromSnapshot { .. } => 12,
             PasswordSaved(_) => 10,
+            // `Waited` advances the countdown until removed data is deleted.
             Pruned { .. } | Waited(_) | MoveCopies { .. } | CopiesMoved { .. } => 9,
             MoveMirror { .. } | Promote { .. } => 9,
+            // With `Accept`, a user acknowledges that a volume has lost data.
             Damaged { .. } | Rename { .. } | Accept(_) | Standby { .. } | Unpacked { .. } => 8,
+            // `Filled` ends a restore. `Zone` records a node's time zone, and `Located` its cloud
+            // zone.
             Remove { .. }
             | Restore { .. }
             | Import { .. }

@@ -69,7 +69,8 @@ fn with_simple_fields(
         unset_env: fields.read("unset_env", string_list)?.filter(|names| !names.is_empty()),
         // Let containers reach the ports that are published on a loopback address.
         hairpin: optional_flag("hairpin")?,
-        // Let the same service outside the cluster write to the bind mounts too.
+        // Disco looks for a second instance of the service, as in Docker, that writes to the same
+        // bind mounts and could corrupt them. This flag allows such an instance.
         other_writers: optional_flag("other_writers")?,
         swap: fields.read("swap", resources::swap)?,
         oom_score_adj: fields.read("oom_score_adj", resources::oom_score)?,

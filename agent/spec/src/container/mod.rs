@@ -400,6 +400,7 @@ fn volumes_from(at: &str, value: &Value) -> Result<Vec<VolumesFrom>, String> {
     let mut sources = Vec::new();
     for entry in string_list(at, value)? {
         let source = VolumesFrom::parse(&entry);
+        // Check only the syntax, by the rules for naming a new service.
         let is_valid_name = is_new_name(&source.service);
         if !is_valid_name {
             return Err(format!(

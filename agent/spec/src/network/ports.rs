@@ -1,9 +1,7 @@
-//! Reads the field `ports` of a service's spec. In each entry, `port` is the port on which the
-//! program listens, and the optional `public` is a port that the nodes open to the outside and
-//! forward to it. The field `at` limits that public port to one IP address.
+//! Reads the field `ports` of a service's spec. In `{ port: 80, public: 8080, at: "127.0.0.1" }`,
+//! the program listens on port 80, and the nodes forward 127.0.0.1:8080 to it.
 //!
-//! A parameter named `at` is something else: the path of the field that is being read, for error
-//! messages.
+//! In the Rust code, the parameter `at` is the JSON path for error messages, like `ports[0]`.
 
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -49,7 +47,7 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
 }
 
 /// Reads the list `ports`, and refuses entries that conflict. `has_image` says whether the service
-/// runs in a container.
+/// runs in a container. Only then can one port be published under several public numbers.
 fn ports(at: &str, value: &Value, has_image: bool) -> Result<Vec<PortSpec>, String> {
     let Value::Array(items) = value else {
         return Err(format!("`{at}` must be a list of ports, not {}", describe_value(value)));
@@ -144,7 +142,9 @@ fn port(at: &str, value: &Value) -> Result<PortSpec, String> {
         return Err(format!("`{at}.at` needs `public`, the port to open at that address"));
     }
     Ok(PortSpec {
+        // `private` and `mode` restrict on which nodes and addresses the port is open.
         scope: read_scope(at, &fields)?,
+        // The IP address of the public port.
         at: fields.read("at", listen_address)?,
         port: fields.read("port", port_number)?.ok_or_else(|| format!("`{at}.port` is missing"))?,
         public: fields.read("public", port_number)?,
@@ -152,9 +152,10 @@ fn port(at: &str, value: &Value) -> Result<PortSpec, String> {
     })
 }
 
-/// Reads the two options that restrict where a port is open. `private: false` keeps it closed even
-/// on the node's private address. `mode: "host"` opens the public port only on the nodes that run
-/// the service, as in Docker Swarm. Returns `None` if neither is set.
+/// Reads the two options that restrict where a port is open. Returns `None` if neither is set.
+///
+/// A port is normally open on the node's private address, and `private: false` turns that off.
+/// `mode: "host"` opens the public port only on the nodes that run the service, as in Docker Swarm.
 fn read_scope(at: &str, fields: &Fields) -> Result<Option<PortScope>, String> {
     let is_closed = fields.read("private", boolean)? == Some(false);
     let is_host_mode = fields.read_choice("mode", &["ingress", "host"])? == Some("host");
