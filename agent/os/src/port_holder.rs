@@ -111,6 +111,7 @@ impl PortHolder {
 
         let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
         let command_line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+        // Check whether the process is one of our own: the relay or the daemon's executable.
         let is_disco = name.trim() == "disco-relay"
             || command_line
                 .split(|byte| *byte == 0)

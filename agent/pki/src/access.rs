@@ -159,14 +159,17 @@ impl CallerVerifier {
 
     /// Checks that the cluster's list of administrators admits `key`, and if so accepts the caller
     /// as `principal`. `id` is the id in the caller's certificate. The list also covers those who
-    /// may only deploy a project, or read. If this node has no such list, every key is accepted.
+    /// may only deploy a project, or read.
+    ///
+    /// Clusters of earlier releases have no such list. There, the CA's signature alone is enough.
     fn check_admin(
         &self,
         id: &str,
         key: &[u8],
         principal: Principal,
     ) -> Result<AdmittedCaller, Refusal> {
-        // The caller is known by the id in its certificate, and by an id derived from its key.
+        // A revocation may name either the id in the certificate or the id derived from the key, so
+        // check both. An id that cannot be parsed is replaced with a dummy.
         let ids = [id.parse().unwrap_or_default(), admin_id(key)];
         let admitted = match &self.access().authorities.admins {
             Some(admins) => admins.admit(key, ids),

@@ -1,4 +1,5 @@
-//! Tests with complete TLS handshakes in memory: which caller can connect to which server.
+//! Tests of certificates, and of which caller can connect to which server. The latter run complete
+//! TLS handshakes in memory.
 
 use super::{
     Authority, ExpectedServer, JoinToken, KnownManagers, PkiError, Subject, TlsTrust, ca_digest,
@@ -440,6 +441,8 @@ fn both_cas_are_trusted_during_a_replacement_and_only_the_new_one_afterwards() {
     assert_eq!(restarted.certificates(), Some((known, vec![of(&new)])));
 }
 
+/// An admission is the cluster's decision to let a node join. Any manager that has the CA's key
+/// must turn it into exactly the same certificate.
 #[test]
 fn an_admission_gives_the_same_bytes_from_every_manager() {
     let authority = Authority::create(CLUSTER, wall_ms());
@@ -466,6 +469,7 @@ fn an_admission_gives_the_same_bytes_from_every_manager() {
     let identity = super::Identity::read(&certificate).expect("the certificate is valid");
     assert_eq!((identity.subject, identity.cluster), (super::Subject::Node(NodeId(7)), CLUSTER));
     assert_eq!(identity.public_key, admission.public_key);
+    // The certificate is valid from one day before `stamp_ms` until 30 days after it.
     assert_eq!(identity.not_before_ms, 1_699_913_600_000);
     assert_eq!(identity.not_after_ms, 1_702_592_000_000);
     one.set_keyring(None).expect("removing the keyring succeeds");

@@ -1,15 +1,8 @@
-//! The content of a certificate: its owner, the cluster, the key and the validity period.
+//! The content of a certificate: its owner (the type `Subject`), the cluster, the key and the
+//! validity period. Reading a certificate does not prove that it is genuine; `check.rs` does that.
 //!
-//! The owner's name is a URI in the subject's alternative names. It begins with
-//! `disco://<cluster id>/` and ends with `node/<node id>`, `admin/<hex>`, `read/<hex>` or
-//! `deploy/<hex>/<project>`. Reading a certificate does not prove that it is genuine; `check.rs`
-//! does that.
-//!
-//! The permissions of a deploy certificate are the subject's organizational unit, like
-//! `allow:run,node`. They are not in the URI, so that a `disco` of release f15b0fb3 can still use
-//! the certificate.
-//! Nodes of that release would overlook them, so a cluster issues such certificates only after its
-//! upgrade is finished.
+//! The owner is a URI among the alternative names: `disco://<cluster id>/`, followed by `node/<node
+//! id>`, `admin/<hex>`, `read/<hex>` or `deploy/<hex>/<project>`.
 
 use super::PkiError;
 use disco_model::{
@@ -162,6 +155,8 @@ fn cluster_and_subject(parsed: &X509Certificate<'_>) -> Option<(ClusterId, Subje
     let subject = match (parts.next()?, parts.next()?) {
         ("node", node) => Subject::Node(node.parse().ok()?),
         ("admin", name) if is_id(name) => Subject::Admin(name.to_owned()),
+        // The permissions, like `allow:run,node`, are in the certificate's organizational unit.
+        // They are not in the URI, so that older clients can still use the certificate.
         ("deploy", name) if is_id(name) => Subject::Deploy(
             name.to_owned(),
             ProjectName::parse(parts.next()?)?,

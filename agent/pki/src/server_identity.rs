@@ -75,8 +75,8 @@ impl KnownManagers {
 
 impl ExpectedServer {
     /// Checks that the server is the one that the caller expects. `server` is the content of its
-    /// certificate, whose signature has already been verified. `node_list` is empty if the caller
-    /// has none.
+    /// certificate, whose signature has already been verified. `node_list` has the keys of the
+    /// cluster's nodes, and the removed nodes. It is empty if the caller does not know them.
     pub(super) fn check(
         &self,
         server: &Identity,
@@ -97,9 +97,10 @@ impl ExpectedServer {
                 managers.check(node)?;
                 true
             }
-            // The certificates of an early release do not mark managers, so that cannot be required
-            // here. Instead, the client asks the server after connecting. All later connections
-            // must present the same key, so that they reach the server that the client has asked.
+            // An early release did not mark managers in their certificates. So after connecting,
+            // the client tests the server by asking it to sign a certificate, which only a manager
+            // can do. Remember the first server's key, so that later connections reach that same
+            // server.
             ExpectedServer::SavedManagerOfOldRelease(managers, pinned_key) => {
                 managers.check(node)?;
                 if *pinned_key.get_or_init(|| server.public_key.clone()) != server.public_key {

@@ -295,13 +295,13 @@ impl TlsTrust {
     /// Returns a signer for each usable key in `keyring`: its main CA key and, while the CA is
     /// being replaced, the key of the new CA.
     ///
-    /// The keyring and the list of trusted CAs are stored in two files. During a replacement,
-    /// either file can be one step ahead of the other, so this tolerates both cases.
+    /// The keyring and the list of trusted CAs are two files, which are updated at different
+    /// moments of a replacement. This works whichever of them was updated first.
     fn open_signers(&self, keyring: &Keyring) -> Result<Vec<Arc<Authority>>, PkiError> {
         let trusted_cas = self.current()?.trusted_cas.clone();
 
-        // Find the trusted CA that matches the main key. The keyring may be ahead of the list after
-        // a crash, so any of the CAs may be the right one.
+        // Try the main key with each trusted CA: after a crash, it may already be the new CA's key.
+        // The initial error remains only if no CA is trusted at all.
         let mut main_signer = Err(PkiError::NoCluster);
         for ca in &trusted_cas.trusted {
             main_signer = main_signer.or_else(|_| Authority::open(&keyring.ca_key, &ca.0));
@@ -316,8 +316,8 @@ impl TlsTrust {
         let mut signers = Vec::new();
         match main_signer {
             Ok(signer) => signers.push(Arc::new(signer)),
-            // The keyring is behind if the leader has told this node to drop the old CA before the
-            // node has applied that step from the Raft log. The new CA's key is then enough.
+            // The node no longer trusts the old CA, but the keyring still has its key as the main
+            // one. The new CA's key is then enough.
             Err(_) if is_new_ca_trusted => {}
             Err(error) => return Err(error),
         }

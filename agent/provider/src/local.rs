@@ -79,9 +79,8 @@ impl LocalProvider {
         cluster_name: String,
         program: PathBuf,
     ) -> LocalProvider {
-        // Instances run in `/`, so the path must be absolute. Also resolve `..`, because an
-        // instance's configuration gives the root as `../..` from the instance's folder. Otherwise
-        // the path would grow each time one instance starts another.
+        // Instances run in `/`, so the path must be absolute. Also resolve `..`: an instance knows
+        // the root as `ITS_FOLDER/../..`, and such detours would add up when it starts another one.
         let root =
             std::fs::canonicalize(&root).or_else(|_| std::path::absolute(&root)).unwrap_or(root);
         LocalProvider {
@@ -89,6 +88,7 @@ impl LocalProvider {
             root,
             cluster,
             cluster_name,
+            // The executable that is run to stop an instance's tasks.
             cleanup_program: program.clone(),
             // A daemon sets this later, to notice when `root` is moved or replaced.
             root_inode: None,
@@ -216,8 +216,8 @@ impl LocalProvider {
     /// `--end` stops the instance's tasks, and `--release` releases the block device that holds its
     /// volumes.
     ///
-    /// The runner is the part of the daemon that starts tasks, so only it knows what they hold on
-    /// the machine.
+    /// `discod runner` is the subcommand that starts tasks, so only it knows which resources they
+    /// hold on the machine.
     fn run_cleanup(&self, folder: &InstanceFolder, flag: &str, path: &Path) -> io::Result<()> {
         // Prefer the newest daemon executable. An upgrade does not replace the one with which the
         // instance was created, so that one may be too old for the runner's current state files.
@@ -234,12 +234,13 @@ impl LocalProvider {
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
 
-        // `spawn_new` retries while a newly written executable is still busy (ETXTBSY).
+        // Spawn the command, and retry while a newly written executable is still busy (ETXTBSY).
         let output = probe::spawn_new(&mut command)?.wait_with_output()?;
         if output.status.success() {
             return Ok(());
         }
-        // The daemon's executable may be outdated, so tell the user how to supply a current one.
+        // The daemon's executable (`discod`) may be outdated. Tell the user to put a current one
+        // beside the command-line client.
         Err(io::Error::other(format!(
             "`discod runner {flag}` failed ({}): {}; put the `discod` of this release next to \
              `disco`, or pass its path with --discod",

@@ -191,8 +191,10 @@ pub fn write(to: &mut impl Write, entry: &Entry, content: &mut dyn Read) -> io::
 
     if !records.is_empty() {
         let length = records.len() as u64;
+        // The numbers are the mode, uid, gid, size and modification time.
         to.write_all(&header(b'x', b"PaxHeader", b"", [0o644, 0, 0, length, 0]))?;
         to.write_all(&records)?;
+        // Pad to a whole block. `END` consists of zeros, so a slice of it serves as padding.
         to.write_all(&END[..padding(length) as usize])?;
     }
 
@@ -222,13 +224,17 @@ fn record(key: &[u8], value: &[u8]) -> Vec<u8> {
     [format!("{length} ").as_bytes(), key, b"=", value, b"\n"].concat()
 }
 
-/// Builds a ustar header block. Long names are truncated.
+/// Builds a ustar header block. `numbers` has the mode, uid, gid, size and modification time. Long
+/// names are truncated.
+///
+/// The layout, by offset: 0 name, 100 the numbers in octal, 148 checksum, 156 type, 157 link
+/// target, 257 the magic `ustar\0` and the version `00`.
 fn header(type_flag: u8, name: &[u8], link: &[u8], numbers: [u64; 5]) -> [u8; BLOCK] {
     let [mode, uid, gid, size, modified] = numbers;
     let mut block = [0; BLOCK];
     let mut put = |at: usize, text: &[u8]| block[at..at + text.len()].copy_from_slice(text);
     put(0, &name[..name.len().min(100)]);
-    // The checksum is computed with its own field filled with spaces.
+    // The eight trailing spaces fill the checksum field, as required while the sum is computed.
     let fields =
         format!("{mode:07o}\0{uid:07o}\0{gid:07o}\0{size:011o}\0{modified:011o}\0        ");
     put(100, fields.as_bytes());

@@ -177,7 +177,8 @@ impl Placing {
 
     /// Unpacks one entry at `path`.
     fn add(&mut self, path: &Path, mut entry: Entry, content: &mut impl Read) -> io::Result<()> {
-        // An arbitrary archive, unlike one that Disco has packed, need not list the parent folders.
+        // An archive that Disco has packed lists each folder before its content. Any other archive
+        // (`Arbitrary`) may omit the parent folders.
         if self.shape == Shape::Arbitrary {
             fs::create_dir_all(folder_of(path))?;
         }
@@ -198,13 +199,15 @@ impl Placing {
                 // Set the new folder's owner.
                 self.set_owner(path, &entry)?;
             }
-            // Queue the folder to get its mode and time at the end, since unpacking its content
-            // would disturb them. An existing folder keeps its own, unless the caller wants them
-            // replaced.
+            // Set the folder's mode and time at the end, since unpacking its content would disturb
+            // them. An existing folder keeps its own, unless the archive is to be copied `Whole`,
+            // which includes the metadata of its folders.
             let replaces_folder_metadata = self.shape == Shape::Whole;
             if existing.is_none() || replaces_folder_metadata {
                 self.folders_awaiting_metadata.push((path.into(), entry));
             }
+            // Later entries are accepted only inside folders that the archive has listed, so that
+            // they cannot escape through a link.
             self.listed_folders.insert(path.into());
             return Ok(());
         }
@@ -298,8 +301,9 @@ impl Placing {
         let is_owner_set = self.owners != Owners::CurrentUser
             && ignore_unmapped_id(fchown(file, Some(entry.uid), Some(entry.gid)))?;
 
-        // Extended attributes can grant privileges, so restore them only if the file has its
-        // original owner. Except with `FromArchive`, the ids in `entry` have already been replaced.
+        // Extended attributes can grant privileges, so restore them only if the file has the owner
+        // that the archive names (`FromArchive`). In the other modes, `entry` has an owner that was
+        // chosen on this machine, such as that of the replaced file.
         let keeps_privileges = is_owner_set && self.owners == Owners::FromArchive;
         if keeps_privileges {
             entry.check_acl()?;

@@ -28,6 +28,7 @@ const READ_FILES_MAX: u64 = 4_000;
 /// # Errors
 /// This process may not look there, or the disk fails.
 pub fn of(top: &Path) -> io::Result<(Vec<u64>, FolderSize)> {
+    // Start with 0 bytes in each bucket.
     let mut sums = EMPTY.to_vec();
     let mut total = FolderSize::default();
     let mut files = 0;
@@ -47,10 +48,11 @@ pub fn of(top: &Path) -> io::Result<(Vec<u64>, FolderSize)> {
         }
     })?;
 
+    // If there are few enough files, replace that quick digest with one that covers their content.
     if files <= READ_FILES_MAX {
-        // If the folder is too large to read completely, give each file an equal share of the
-        // budget. The choice of files must not depend on the order of the walk, which differs
-        // between machines.
+        // If the content exceeds `READ_BYTES_MAX`, read only the files up to `length_max`, and skip
+        // the content of larger ones. Selecting by size gives the same files on both machines,
+        // whatever the order of their walks.
         let length_max =
             if total.bytes <= READ_BYTES_MAX { READ_BYTES_MAX } else { READ_BYTES_MAX / files };
         total.digest = digest_with_contents(top, length_max)?;

@@ -169,7 +169,8 @@ impl ProcessFiles<'_> {
     /// # Errors
     /// The folder cannot be used.
     pub fn predecessors(&self) -> io::Result<Vec<PathBuf>> {
-        // A predecessor's socket is named `ROLE.PID.old`, except for one of the old release.
+        // A predecessor's socket is normally named `ROLE.PID.old`. But a `discod links` from an
+        // early release keeps the name `links.sock`, so `compat` checks for it separately.
         let mut running = Vec::from_iter(compat::predecessor(self)?);
         let inode = |path: &Path| fs::symlink_metadata(path).ok().map(|metadata| metadata.ino());
         for entry in fs::read_dir(self.folder)? {

@@ -20,13 +20,13 @@ pub struct ChildSetup {
     pub own_session: bool,
 }
 
-/// Applies `setup` in the child before the program starts. This process closes `descriptor_3` when
-/// `command` is dropped.
+/// Makes `command` apply `setup` in the child, before the program starts. The setup can start a new
+/// session, and pass one open file (`descriptor_3`) to the child as descriptor number 3. This
+/// process keeps that file open until `command` is dropped.
 pub fn prepare_child(command: &mut Command, mut setup: ChildSetup) {
-    // std creates a pipe through which the child reports a failed exec. That pipe must not get
-    // descriptor number 3, because our hook overwrites number 3. So if 3 is free, occupy it now
-    // with a duplicate of our descriptor. A duplicate gets the lowest free number that is at
-    // least 3.
+    // At spawn, std opens a pipe through which the child reports a failed exec. If that pipe got
+    // number 3, our hook would overwrite it. So occupy 3 now, if it is free: `try_clone` returns
+    // the lowest free number from 3 upwards. If the clone gets another number, 3 is taken already.
     if let Some(Ok(duplicate)) = setup.descriptor_3.as_ref().map(OwnedFd::try_clone)
         && duplicate.as_raw_fd() == 3
     {
@@ -41,6 +41,7 @@ pub fn prepare_child(command: &mut Command, mut setup: ChildSetup) {
         if let Some(fd) = &setup.descriptor_3 {
             duplicate_to_3(fd.as_raw_fd())?;
         }
+        // Undo the settings of this process that the child must not inherit.
         reset_inherited();
         Ok(())
     };

@@ -250,9 +250,10 @@ impl Table {
             inside = inside.saturating_add(range.count);
         }
 
-        // So far, the ids `0..inside` are valid in the namespace. For `--user $(id -u)` to work,
-        // our user's id must be valid too, even if it is as large as 1234567. Such an id is mapped
-        // to the last subordinate id, provided that the ids 0 to 65535 all stay valid.
+        // So far, the ids `0..inside` exist in the namespace. If our user's id is large, like
+        // 1234567, `--user $(id -u)` would name an id that does not exist there. So take the last
+        // subordinate id of the machine, and give it the number 1234567 in the namespace. Do that
+        // only if the ids 0 to 65535 (`SPARE_ID`) all remain.
         let is_own_number_unmapped = self.own_id >= inside;
         let can_spare_an_id = inside > SPARE_ID + 1;
         if let Some((_, last)) = rows.last_mut()
@@ -271,8 +272,9 @@ impl Table {
     /// whose parent namespace has the mapping `outer_map`. Each line has the first id inside, the
     /// first id in the parent, and the count.
     ///
-    /// With `Identity`, ids are those of the machine. For a user with the id 1000, the other two
-    /// mappings differ in only three ids:
+    /// There are three mappings. `Identity` keeps the machine's ids. `Root` makes the user root,
+    /// and numbers the subordinate ids from 1. `KeepId` is like `Root`, but the user keeps their
+    /// own id. For a user with the id 1000, it differs in three ids:
     ///
     /// | machine id | `Root` | `KeepId` |
     /// |---|---|---|
@@ -280,15 +282,16 @@ impl Table {
     /// | the 1000th subordinate id | 1000 | 65535 (`SPARE_ID`) |
     /// | the 65535th subordinate id | 65535 | 0 |
     fn text(&self, map: IdMap, outer_map: IdMap) -> String {
-        // With `KeepId`, these three ids each need a line of their own. The user's own id is
-        // already a row by itself, so split the rows around the other two.
+        // One line can describe only a contiguous range. `KeepId` moves 1000 and 65535 in the
+        // example, so the ranges must be cut before and after each of them.
         let split_points = match [map, outer_map].contains(&IdMap::KeepId) {
             true => vec![self.own_id, self.own_id + 1, SPARE_ID, SPARE_ID + 1],
             false => Vec::new(),
         };
 
         let mut text = String::new();
-        // `start` and `id` are ids under `Root`, and `range` has the corresponding machine ids.
+        // `rows` returns the `Root` mapping: the ids from `start` map to the machine ids in
+        // `range`.
         for (start, range) in self.rows() {
             let end = start.saturating_add(range.count);
             let mut id = start;

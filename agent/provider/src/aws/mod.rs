@@ -1,11 +1,9 @@
-//! The `aws` provider: an instance is an EC2 machine, which we recognize by its tags.
+//! The `aws` provider: an instance is an EC2 machine. We recognize ours by their tags, and never
+//! touch anything without them. Credentials are found as by Amazon's own tools, never in our
+//! configuration.
 //!
-//! Each launch has a unique id, called its operation. A launch is one RunInstances call with the
-//! operation as its client token (EC2's idempotency key). So if the call is repeated, EC2 answers
-//! with the same instance. Before the call, we search for an instance that is tagged with the
-//! operation. If that instance has already been terminated, we do not launch it again. We trust
-//! only tags in our own namespace, and never touch anything without such tags. Credentials never
-//! come from the configuration. We look for them in the same places as Amazon's own tools.
+//! Each launch has a unique id, its *operation*. It is both a tag and the idempotency key of the
+//! RunInstances call, so a repeated launch starts no second machine, even after a termination.
 
 mod disks;
 mod error;
@@ -328,6 +326,7 @@ impl Provider for AwsProvider {
                     public_address: address(instance.public_address),
                     state: state(&instance.state),
                     memory: self.memory_of(&instance.instance_type),
+                    // If EC2 has terminated the instance on its own initiative, this is the reason.
                     aborted: error::abort_of(&instance),
                     zone: instance.zone,
                     id: instance.id,

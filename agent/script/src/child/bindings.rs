@@ -195,9 +195,10 @@ impl BindingState {
         self.requests.borrow_mut().get_mut(&id)?.next_step.take()
     }
 
-    /// Continues the request `id`, a `fetch` or an HMAC computation, with the `answer` that the
-    /// parent process has given for `step`. Returns the request's result, or `None` if it is still
-    /// in progress.
+    /// Continues the request `id`, a `fetch` or an HMAC computation. Such a request needs
+    /// information from the parent process, which it asks for one question at a time. `step` says
+    /// which question was asked, and `answer` is the reply. Returns the request's result, or `None`
+    /// if it is still in progress.
     fn continue_request(
         &self,
         id: u64,
@@ -205,8 +206,7 @@ impl BindingState {
         answer: Value,
     ) -> Result<Option<Value>, String> {
         match step {
-            // Each step is named after what happens next. For `Sign` and `Fetch`, the answer has
-            // the values of the secrets that the request uses.
+            // For `Sign` and `Fetch`, we asked for the values of the secrets that the request uses.
             Step::Sign(signing) => signing.sign(&answer).map(Some),
             Step::Fetch(request) => {
                 let request = request.prepare(answer)?;
@@ -217,14 +217,16 @@ impl BindingState {
                     let args = serde_json::json!({ "host": host, "port": port });
                     return self.ask_host(id, "fetch.service", args, Step::Connect(request));
                 }
+                // Start the fetch. If it must be kept from other projects' ports (confined), this
+                // first asks for those, which leads to `Step::Confine`.
                 self.confine_and_start_fetch(id, request)
             }
-            // The answer is the URL of the service's proxy, or null if there is no such service.
+            // We asked for the URL of the service's proxy. It is null if there is no such service.
             Step::Connect(mut request) => {
                 request.proxy = answer.as_str().map(str::to_owned);
                 self.confine_and_start_fetch(id, request)
             }
-            // The answer lists the ports of other projects, which the request must not reach.
+            // We asked for the ports of other projects, which the request must not reach.
             Step::Confine(request) => {
                 let private_ports =
                     serde_json::from_value(answer).map_err(|error| format!("fetch(): {error}"))?;
@@ -349,20 +351,24 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
         ("host", host),
         ("fetch", fetch_url),
         ("cancel", cancel),
+        // Computes an HMAC.
         ("sign", sign),
         ("run", run_program),
         ("set_timer", set_timer),
-        // Sets whether a call waits for a timer before it ends.
+        // Sets whether a pending timer keeps the script's current function running, as in Node.
         ("set_timer_kind", set_timer_kind),
         ("clear_timer", clear_timer),
         ("now", now),
         ("console", console),
         ("warn", warn),
         ("env", environment),
+        // Returns how the script is run: `client`, `recording` or `live`.
         ("mode", mode),
         ("load", load),
+        // Returns an object with the helpers for the web APIs.
         ("web", web::web),
-        // A mark is the placeholder that stands for a secret inside a string.
+        // A mark is the placeholder that stands for a secret inside a string. `expect_marks` turns
+        // on the search for them.
         ("expect_marks", expect_marks),
         ("has_mark", has_mark),
         ("is_called_by_prelude", is_called_by_prelude),
@@ -409,14 +415,16 @@ fn add_constants(native: &JsObject, context: &mut Context) -> JsResult<()> {
 /// `native`, where the prelude reads them.
 fn add_script_settings(native: &JsObject, context: &mut Context) -> JsResult<()> {
     let state = binding_state(context);
-    // Earlier releases silently converted values that are now errors. For example, a declaration
-    // lost whatever JSON cannot represent. Scripts that they deployed keep that behaviour.
+    // A value that JSON cannot represent is now an error in a declaration, but earlier releases
+    // silently converted or dropped it. Scripts that they deployed keep that behaviour.
     set_property(native, "converts_values", state.legacy_value_conversion, context)?;
+    // `project_context` names the project and the cluster to which the script is applied.
     let project =
         state.project_context.as_ref().map_or("", |applied_to| applied_to.project.as_str());
     set_property(native, "project", JsString::from(project), context)?;
 
-    // `disco --local` applies a script that was written for another cluster to the local one.
+    // With `disco --local`, the user tries the script on a cluster on their own machine, instead of
+    // the one that the script names. Give the prelude that local cluster's name.
     if let Some(applied_to) = &state.project_context
         && state.is_local_run
     {

@@ -98,15 +98,19 @@ impl Engine {
         // JavaScript.
         let mut prelude_function =
             |name: &str| function(&prelude_exports.get(js_string!(name), &mut context)?);
+        // The loader calls this function to create Node's modules, like `node:path`.
         loader.node_module.replace(Some(prelude_function("node_module")?));
         let prelude = Prelude {
             cluster_options_json: prelude_function("options_of")?,
             to_json: prelude_function("encode")?,
             declarations_json: prelude_function("declared")?,
             registered: prelude_function("registered")?,
+            // Creates a `Cluster` object that has only a name.
             cluster_without_options: prelude_function("plain_cluster")?,
             print: prelude_function("print")?,
+            // Gives a node object a `toString()` that returns its name.
             add_to_string: prelude_function("named")?,
+            // Returns the script's function to call for a hook's name.
             choose_hook: prelude_function("hook")?,
         };
         Ok(Engine {
@@ -146,6 +150,8 @@ impl Engine {
     /// Checks that the `project` exported by cluster.js names the project to which the script was
     /// applied. Several projects can share a cluster, and a script that is applied to the wrong one
     /// would replace that project's services.
+    ///
+    /// A script for `shop` may also be applied to an environment of it, like `shop-staging`.
     ///
     /// # Errors
     /// The exported `project` is not a string, or names another project.
@@ -382,6 +388,9 @@ impl Engine {
     /// Converts the `value` that the script's function or expression `target` has returned into the
     /// JSON for the parent process.
     ///
+    /// The hook `init()` is special: it must return `new Cluster(options)`. That object is saved in
+    /// `self.cluster` for later calls, and the parent gets its options.
+    ///
     /// # Errors
     /// `init()` has not returned a cluster, or the value cannot be written as JSON.
     pub(super) fn result_to_json(
@@ -413,7 +422,7 @@ impl Engine {
             return Ok(printed.into());
         }
 
-        // `init()` must return a cluster object, which is kept as the argument for later calls.
+        // Check and save the `Cluster` object.
         if is_init {
             // `cluster_options_json` returns a string only for a cluster object.
             let is_cluster = text.is_some();

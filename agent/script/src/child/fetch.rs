@@ -273,7 +273,8 @@ impl Prepared {
 
         let headers = head.headers.iter().map(|(name, value)| {
             let mut value = String::from_utf8_lossy(value.as_bytes()).into_owned();
-            // The target of a redirect may repeat a secret from the request. Hide even short ones.
+            // The URL in a redirect may repeat a secret from the request. Hide secrets of any
+            // length here.
             if name == "location" && self.has_secrets {
                 value = redact_sent_values(value, ANY_LENGTH);
             }
@@ -292,8 +293,8 @@ impl Prepared {
         match String::from_utf8(bytes) {
             Ok(_) if has_no_body => {}
             // An error page may repeat the request's secrets, and scripts often store or forward
-            // it. Short secrets stay: they occur by chance, and hiding those matches would reveal
-            // them.
+            // it. In a page, hide only long secrets. A short one like `404` can occur by chance,
+            // and a reader could guess it from the gap in the text.
             Ok(text) if self.has_secrets && !head.status.is_success() => {
                 json["body"] = redact_sent_values(text, REDACTED_BYTES_MIN).into();
             }

@@ -82,7 +82,8 @@ impl Loader {
             return Ok(module.clone());
         }
 
-        // Disco's own JavaScript emulates Node's modules, and creates each at its first import.
+        // Node's modules, like `node:path`, are emulated. `self.node_module` holds a JavaScript
+        // function that returns the exports for such a name.
         if let Some(module_name) = name.strip_prefix("node:")
             && let Some(exports_of) = &*self.node_module.borrow()
         {
@@ -90,6 +91,7 @@ impl Loader {
             let exports = exports_of.call(&JsValue::undefined(), &[module_name], context)?;
             let exports = exports.to_object(context)?;
             self.register(name, &exports, context)?;
+            // `register` has added the module to `self.loaded`, so this call finds it there.
             return self.load(name, context);
         }
 

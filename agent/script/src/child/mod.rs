@@ -177,12 +177,16 @@ impl Executor {
         let first_frame = frame::read(&socket)?.ok_or(io::ErrorKind::UnexpectedEof)?;
         let ToChild::Start {
             modules,
+            // The project and the cluster to which the script is applied.
             home,
             memory_bytes,
             idle_ms,
             commands_max,
+            // A dry run: the script's `fetch` and `run` calls are refused.
             rehearsal,
+            // Whether the script is barred from running programs and reaching local addresses.
             confined,
+            // Whether invalid values are silently converted, as in earlier releases.
             converts_values,
         } = first_frame
         else {

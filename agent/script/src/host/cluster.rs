@@ -1,11 +1,10 @@
-//! Runs cluster.js, the user's script whose `configure()` declares services and registers callbacks
-//! with `every` (timers) and `on` (events). The script runs in a child process (the executor), and
-//! this code runs in the parent (the host).
+//! Runs cluster.js, the user's script whose `configure()` declares services and registers
+//! callbacks. The script runs in a child process (the *executor*), and this code runs in the
+//! parent.
 //!
-//! The child exits when it is idle, which loses the callbacks. The next call then starts a new
-//! child and runs `configure()` again, ignoring its output and declarations. The host identifies
-//! callbacks by their order, so the script must register the same ones in the same order each time.
-//! To help with that, the responses that it gets from outside APIs are recorded, and replayed.
+//! The child exits when it is idle, which loses the callbacks. The next call starts a new child,
+//! and runs `configure()` again to get them back. It must register the same callbacks in the same
+//! order, so the responses that it got from outside APIs are recorded and replayed.
 
 use std::pin::Pin;
 
@@ -90,8 +89,8 @@ impl ScriptHost {
             // The exports are known from the last load, so we need not start a process.
             return Ok(());
         }
-        // `Arg::Handle` stands for the cluster object. `call_live` first runs `configure()` if that
-        // has not happened yet. The hook's calls to the cluster then take effect at once.
+        // `Arg::Handle` stands for the cluster object. `State::Configured` makes sure that
+        // `configure()` has run in the child before the hook is called.
         let args = vec![Arg::Handle, Arg::Json(argument)];
         self.call_live(CallTarget::Hook(name.to_owned()), args, State::Configured, ops)
             .await
@@ -134,8 +133,8 @@ impl ScriptHost {
     /// in `Live` mode: its calls to the cluster take effect at once, whereas `configure()` only
     /// declares.
     ///
-    /// First, the child process is started if necessary, and runs the script up to
-    /// `required_state`.
+    /// First, the child process is started if necessary, and brought to `required_state`: only
+    /// started, script loaded, `init()` run, or `configure()` run.
     async fn call_live(
         &mut self,
         target: CallTarget,
@@ -155,6 +154,7 @@ impl ScriptHost {
             match outcome {
                 // The child has just reached its idle timeout. Try once more with a new one.
                 Err(NoAnswer::ExitedWhileIdle) if attempt == 1 => self.stop(),
+                // The new child has also exited before it read the request, so give up.
                 Err(NoAnswer::ExitedWhileIdle) => return Err(self.repeated_exit_error(None)),
                 Err(NoAnswer::Error(e)) => return Err(e),
                 Ok(value) => return Ok(value),
@@ -177,6 +177,7 @@ impl ScriptHost {
         // that child.
         self.stop_if_call_was_dropped();
 
+        // Only a process is needed.
         if required_state == State::Fresh {
             if self.executor.is_none() {
                 self.spawn().await.map_err(NoAnswer::Error)?;
@@ -184,8 +185,8 @@ impl ScriptHost {
             return Ok(());
         }
         if required_state < State::Configured {
-            // In the mode `Recording`, the script's declarations are only collected, and change
-            // nothing.
+            // Load the script, and run `init()` if required. The mode `Recording` means that calls
+            // to the cluster are collected as declarations instead of taking effect.
             let prepared = self.prepare(required_state, ScriptMode::Recording, &silent_ops).await;
             return prepared.map_err(NoAnswer::Error);
         }

@@ -47,18 +47,22 @@ impl Declarations {
     /// # Errors
     /// A declaration is invalid. The message names the mistake.
     pub fn read(value: &Value, options: &Value) -> Result<Declarations, String> {
-        // `declaration` is the part of the result that the cluster stores.
+        // `declaration` is the part that the cluster stores. The returned `Declarations` wraps it,
+        // and adds the images to build, the callbacks and the warnings.
         let mut declaration =
             Declaration { settings: settings(options)?, ..Declaration::default() };
         let builds_by_image = add_services(&value["services"], &mut declaration)?;
         add_keys(&value["keys"], &mut declaration)?;
         add_generated_secrets(&value["generated_secrets"], &mut declaration)?;
 
+        // Read the backup options. The cluster's own bucket (`storage`), if any, is the default
+        // target.
         declaration.backups = disco_spec::backups::with_storage(value, &options["storage"])?;
         check_volume_patterns(&declaration)?;
 
         if let Some(build_options) = value.get("builds") {
-            // These are the options of `cluster.builds()`, which apply to all builds.
+            // `cluster.builds()` sets options for all builds. The individual builds are in
+            // `builds_by_image`.
             declaration.builds = Some(Box::new(disco_spec::builds::read(build_options)?));
         }
         add_deploy_services(&value["deploys"], &mut declaration)?;

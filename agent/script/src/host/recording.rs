@@ -135,7 +135,8 @@ impl ScriptHost {
         let new_responses = mem::take(&mut executor.responses);
 
         // Accept the new run if it has declared the same as the recorded run, or at least has
-        // registered the callbacks that are in use now.
+        // registered the callbacks that are in use now. `compare_declarations` returns true for a
+        // difference.
         let has_same_declarations = !self.recording.compare_declarations(declared);
         let has_same_callbacks = self.registrations.as_ref() == Some(&declared.registrations);
         if has_same_declarations || has_same_callbacks {

@@ -1,7 +1,7 @@
-//! Confines a process to the sockets that it has, accepts or is given, with a seccomp filter.
+//! A seccomp filter that lets a process use sockets, and almost nothing else. The process can keep
+//! using its open sockets, accept connections, and receive sockets from another process.
 //!
-//! An attacker who takes over such a process through a bug in a parser cannot open a file, start a
-//! program, or connect to anything.
+//! An attacker who takes it over cannot open a file, start a program, or connect to anything.
 
 use super::filter::{
     ARCHITECTURE, FIRST_ARGUMENT, Instruction, MACHINE, NUMBER, give, install, jump, load, number,
@@ -131,6 +131,8 @@ fn filter(own_pid: c_int) -> Vec<Instruction> {
 /// Returns instructions that allow the call if the loaded argument meets the condition, and refuse
 /// it otherwise.
 fn check_argument(argument: &Argument) -> Vec<Instruction> {
+    // `jump(BPF_JSET, bits, a, b)` skips `a` instructions if any of the bits is set, and otherwise
+    // `b`. `give` returns a verdict. Skipping it leads to the refusal at the end.
     let mut verdict = match argument {
         Argument::OneOf(values) => {
             values.iter().flat_map(|value| allow_if(value.cast_unsigned())).collect()

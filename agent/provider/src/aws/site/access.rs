@@ -49,8 +49,9 @@ impl AwsProvider {
         }))
     }
 
-    /// Lets these address ranges reach the nodes' port. New rules are marked as Disco's, and get
-    /// `origin` in their description. An existing rule keeps its description.
+    /// Adds rules to the security `group` that let these address `ranges` reach the nodes' port.
+    /// The description of a new rule is `MARK`, followed by `origin`, a free text that says where
+    /// the rule comes from. An existing rule keeps its description.
     pub fn open_port(
         &self,
         group: &str,
@@ -65,6 +66,7 @@ impl AwsProvider {
             .take(DESCRIPTION_CHARS_MAX)
             .collect();
         let rules = port_rules(ranges);
+        // AWS may not know a newly created group yet, so retry while it answers "not found".
         until_known(|| self.client.authorize_ingress_with_description(group, &rules, &description))
             .map_err(|e| aws_error("open the nodes' port", e))
     }

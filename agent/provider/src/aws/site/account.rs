@@ -129,8 +129,9 @@ impl AwsProvider {
         refusals
     }
 
-    /// Makes a dry run of a launch, and returns EC2's error, if any. Leaves out the security group,
-    /// the key pair and the role, which may not exist yet. Skips the call if `parameters` are
+    /// Makes a dry run of launching the cluster's first machine, and returns EC2's error, if any.
+    /// Leaves out the security group, the key pair and the role, which may not exist yet. Always
+    /// asks for an on-demand machine rather than a spot one. Skips the call if `parameters` are
     /// invalid.
     fn try_launch(
         &self,
@@ -142,8 +143,11 @@ impl AwsProvider {
             ![parameter::GROUP, parameter::KEY_NAME, parameter::INSTANCE_PROFILE, SPOT]
                 .contains(&name.as_str())
         });
+        // This becomes part of EC2's idempotency key, so the dry run's key differs from the real
+        // one.
         parameters.insert(parameter::LAUNCH_ATTEMPT.into(), "dry".into());
         let launch_id = first_operation(self.cluster);
+        // Describe machine number 1, with an empty startup script.
         let request =
             launch::request(launch_id, 1, &self.cluster_name, &parameters, String::new()).ok()?;
         launch::run(dry_client, request, super::cpu_credits(&parameters)).err()

@@ -309,8 +309,10 @@ impl AwsProvider {
         let mut instance_condition =
             serde_json::json!({ "StringEquals": { format!("aws:RequestTag/{tag}"): cluster } });
         let mut volume_condition = instance_condition.clone();
-        // Do not require gp3: the image may add disks of other types. Both operators hold if EC2
-        // gives no value for the key (IAM User Guide, "Condition operators").
+        // Forbid the expensive disk types. Other types stay allowed, because the machine image may
+        // add such disks. Also limit IOPS and throughput to what the base price of a gp3 disk
+        // includes. Both conditions pass if EC2 gives no value to test (IAM User Guide, "Condition
+        // operators").
         volume_condition["StringNotEquals"] =
             serde_json::json!({ "ec2:VolumeType": ["io1", "io2"] });
         volume_condition["NumericLessThanEqualsIfExists"] = free_speed_limits();
