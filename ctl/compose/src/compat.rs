@@ -1,8 +1,8 @@
 //! Backward compatibility for stacks (Compose projects) that an early release of Disco (commit
 //! f15b0fb3) may have deployed. These are the stacks whose import in cluster.js has no `name`.
 //!
-//! Volumes and databases are named after the stack or after `${COMPOSE_PROJECT_NAME}`, so neither
-//! may change.
+//! Volumes and databases are named after the stack or after `${COMPOSE_PROJECT_NAME}`, so both must
+//! stay as that release chose them.
 
 use super::{
     load::{Loader, name_in},
@@ -22,11 +22,11 @@ pub(crate) struct LegacyNames {
     pub(crate) compose_project_name: String,
 }
 
-/// Names the stack of the Compose file at `path` as release f15b0fb3 did. `fallback` is the name of
-/// its folder or file.
+/// Returns the two names that the early release derived for the Compose file at `path`.
 ///
-/// That release ignored `COMPOSE_FILE`, and never named a stack after `COMPOSE_PROJECT_NAME`. It
-/// let that variable default to `fallback`, even if the file had a `name`.
+/// One is the top-level `name` in that file or its override files, if any. The other is the value
+/// of `${COMPOSE_PROJECT_NAME}`: the variable if it is set, or else `fallback`, the name of the
+/// folder or file. Unlike in Compose, the top-level `name` does not set that variable.
 pub(crate) fn names(
     loader: &Loader,
     path: &Path,

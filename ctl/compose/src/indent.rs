@@ -21,7 +21,7 @@ pub(crate) fn continuations(text: &str) -> Option<String> {
         // Find the next chunk: one line, or all lines of a bracketed or quoted value.
         let mut chunk_length = line.len();
         let mut extra_indent = 0;
-        // Examine the line unless it is blank or part of such a scalar.
+        // Skip blank lines, and lines that are indented past `scalar_column`.
         if !line.trim().is_empty()
             && scalar_column.is_none_or(|column| line.len() - line.trim_start().len() <= column)
         {
@@ -38,7 +38,8 @@ pub(crate) fn continuations(text: &str) -> Option<String> {
                     chunk_length = start
                         + end
                         + rest[start + end..].split_inclusive('\n').next().map_or(0, str::len);
-                    // Move the lines past the key's column. The cap keeps the result small.
+                    // Move the lines past the key's column. The limit keeps a crafted file with a
+                    // deeply indented key from growing enormously.
                     extra_indent = SPACES_MAX.min(column + 1);
                 }
                 Some(_) => scalar_column = Some(column),

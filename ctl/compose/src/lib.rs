@@ -230,8 +230,9 @@ pub fn read(
         _ => file,
     };
 
-    // The cluster stores the variables of earlier deploys, but never reveals their values. Where
-    // such a value applies, the tracker inserts a marker text (a placeholder).
+    // `known` lists the variables that earlier deploys have stored in the cluster. The cluster
+    // never reveals their values. So if a local value is missing or outdated, the tracker inserts a
+    // marker text (a placeholder), which the cluster later replaces.
     let stored_variables = &options.adjustments.known;
     let tracker = Rc::new(VariableTracker::new(
         stored_variables,
@@ -242,12 +243,14 @@ pub fn read(
     let stack = read_with(project, file, options, environment, read, &tracker)
         .map_err(|error| explain_placeholder(&tracker, error))?;
 
-    // The cluster fills placeholders in only inside secrets, so none may remain anywhere else.
+    // The cluster replaces placeholders only inside secrets. Fail if one has ended up in the
+    // services' options, or in their descriptions, such as labels.
     tracker.reject_cluster_only_values(
         &serde_json::json!([stack.services, stack.descriptions]).to_string(),
     )?;
 
-    // Where a local value is outdated, the cluster must still have the newer one.
+    // `uses` lists the variables inside each secret. Check that the cluster still has the values
+    // for their placeholders.
     let mut variables_in_secrets = stack.uses.values().flatten();
     variables_in_secrets.try_for_each(|variable| tracker.check_stored(variable))?;
     Ok(stack)
@@ -465,8 +468,8 @@ pub fn wanted_name(
     environment: BTreeMap<String, String>,
     read: ReadFile,
 ) -> Result<Option<String>, String> {
-    // Only the name is needed, so discard warnings, and use an empty tracker, which knows no stored
-    // variables. `budget` limits the work that a crafted file can cause.
+    // Only the name is needed, so discard warnings. `budget` limits the work that a crafted file
+    // can cause.
     let files = Files {
         project,
         read,
@@ -474,6 +477,7 @@ pub fn wanted_name(
         notes: &Warnings::default(),
         sources: Default::default(),
     };
+    // The default `tracker` makes the loader use only local variables, not those in the cluster.
     let loader = Loader { files: &files, options, tracker: Rc::default() };
     Ok(open(&loader, file, environment)?.names.requested_name)
 }

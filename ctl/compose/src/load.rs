@@ -171,12 +171,14 @@ impl Loader<'_> {
             env_files.map(|name| plain_path(&self.files.project.join(name))).collect();
 
         // Read the variables of those files, or of `.env` in `folder` if the user has named none.
-        // Errors can be ignored, because converting the generated `env_file` field reports them.
+        // Start from an empty set, without the shell's variables. Ignore errors: the generated
+        // Compose file names the same files, so loading it will report them.
         let service_env = self.with_env(&Variables::default(), &env_files, folder);
         let mut service_env = service_env.unwrap_or_default();
 
-        // Mark the variables whose current value only the cluster has, from a teammate's deploy.
-        // `EXPOSE $PORT` fails on such a mark (a placeholder), instead of using a wrong port.
+        // A teammate may have deployed a newer `PORT`, whose value the cluster does not reveal.
+        // Replace each such variable with a placeholder text, so that `EXPOSE $PORT` fails instead
+        // of using an outdated port.
         let default = [folder.join(".env")];
         for file in if env_files.is_empty() { &default[..] } else { &env_files } {
             let file = self.files.name_of(file);

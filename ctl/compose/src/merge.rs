@@ -21,7 +21,10 @@ pub(crate) fn files(base: &mut Map, overlay: Map) {
     for entry in overlay.0 {
         let is_section = SECTIONS.contains(&entry.name.as_str()) && entry.value.tag.is_none();
         let existing = base.0.iter_mut().find(|existing| existing.name == entry.name);
+        // An entry's `value` is a YAML node with a tag and a position. The node's `value` is the
+        // data.
         match (existing.map(|existing| &mut existing.value.value), entry.value.value) {
+            // Merge each service, volume and so on into the one with the same name.
             (Some(Value::Map(existing)), Value::Map(items)) if is_section => {
                 items.0.into_iter().for_each(|item| field(existing, item, MapKind::Section))
             }
@@ -29,6 +32,7 @@ pub(crate) fn files(base: &mut Map, overlay: Map) {
             (Some(Value::List(existing)), Value::List(more)) if entry.name == "include" => {
                 existing.extend(more)
             }
+            // Put the overlay's entry back together, and let it replace the base's.
             (_, value) => base.put(Entry { value: Node { value, ..entry.value }, ..entry }),
         }
     }
@@ -85,12 +89,13 @@ fn field(base: &mut Map, new: Entry, within: MapKind) {
         return base.0.push(new);
     };
 
-    // Some fields have rules of their own, selected by `name`. The empty name selects none, which
-    // is right for keys that the user chose, such as a service called `command`.
+    // Some Compose fields, like `command`, have their own merging rules. A key that the user chose,
+    // such as a service called `command`, must not trigger them, so treat its name as empty.
     let name = if within == MapKind::Fields { new.name.as_str() } else { "" };
     let is_replaced = ["command", "entrypoint", "test"].contains(&name);
 
-    // Null leaves the old value in place, except in a command, a variable or a label.
+    // An empty field like `ports:` keeps the old value. But null is a real value for a command, and
+    // for a variable or label (`Pairs`).
     if new.value.is_null() && !is_replaced && within != MapKind::Pairs {
         return;
     }

@@ -71,8 +71,11 @@ impl Names {
         stack_name(&name.unwrap_or_default().to_string_lossy())
     }
 
-    /// Returns the name that the user has requested with `COMPOSE_PROJECT_NAME`, or else with the
-    /// top-level `name` in `documents`. Inside `name`, that variable stands for `default_name`.
+    /// Returns the stack name that the user has requested with the variable `COMPOSE_PROJECT_NAME`,
+    /// or else with the top-level `name` in the Compose `documents`.
+    ///
+    /// That field may refer to the unset variable, as in `name: ${COMPOSE_PROJECT_NAME}-dev`. The
+    /// variable then expands to `default_name`.
     fn requested(
         loader: &Loader,
         documents: &[Node],

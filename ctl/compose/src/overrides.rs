@@ -42,7 +42,8 @@ pub(crate) fn split_by_profiles<'a>(
         );
     }
 
-    // Fail if only the cluster knows the value of `COMPOSE_PROFILES`, from an earlier deploy.
+    // If `COMPOSE_PROFILES` was deployed from another checkout and is unknown here, its value is a
+    // placeholder text. Fail if any profile name contains such a placeholder.
     variables.tracker.reject_cluster_only_values(&active.concat())?;
 
     // Naming a service on the command line activates its profiles.
@@ -131,7 +132,8 @@ pub(crate) fn warn_of_misplaced_options(top: &Map, notes: &Warnings) {
     /// Warns if the key of `entry` is `x-disco` or a misspelling of it, and otherwise searches its
     /// value. The caller skips the places where `x-disco` is valid.
     fn check(entry: &Entry, notes: &Warnings) {
-        // A typo must begin like the real key, so that other programs' keys are not reported.
+        // Report only keys that begin like `x-disco`, so that other programs' `x-` keys are left
+        // alone.
         let is_misspelled = entry.name.starts_with("x-dis")
             && disco_model::base::spelling::nearest(&entry.name, [X_DISCO.to_owned()].into_iter())
                 .is_some();

@@ -105,8 +105,7 @@ pub fn module(stack: &Stack) -> String {
 }
 
 /// Returns a `cluster.volume(…)` or `cluster.service(…)` call for each volume and service, as lines
-/// for the body of the script's `configure(cluster)`. `text_of` quotes a name as a JavaScript
-/// string.
+/// for the body of the script's `configure(cluster)`.
 pub fn declarations(stack: &Stack) -> String {
     let mut text = String::new();
     for (name, options) in &stack.volumes {
@@ -141,9 +140,10 @@ fn object(value: &Value, indent: usize, used_columns: usize) -> String {
         Value::Object(fields) if secret_of(value).is_none() => {
             let format_field = |(name, value): (&String, &Value)| {
                 let name = key_of(name);
-                // An `env` with one variable called `secret` only looks like such a reference, and
-                // is written as an object. The 5 columns are the deeper indentation, `: ` and `,`.
+                // `env: { secret: "x" }` sets a variable called `secret`, so it must not be
+                // formatted as a reference to a secret. Any other value is formatted recursively.
                 let text = format_lookalike_of_secret(&name, value)
+                    // The 5 columns are the deeper indentation, `: ` and `,`.
                     .unwrap_or_else(|| object(value, indent + 2, indent + name.len() + 5));
                 format!("{margin}{name}: {text},\n")
             };

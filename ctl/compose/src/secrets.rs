@@ -44,16 +44,19 @@ impl Secrets {
         }
     }
 
-    /// Moves the collected secrets into `stack`, except those that no service refers to. Also
-    /// records in `stack` which secret holds each variable, so that a later apply from a checkout
-    /// without that variable can reuse the stored value.
+    /// Moves the collected secrets into `stack`, the converted Compose file. Drops those that no
+    /// service refers to.
+    ///
+    /// Also records which secret holds each variable. A teammate whose `.env` lacks the variable
+    /// can then deploy with the value from that secret.
     pub(crate) fn finish(self, stack: &mut Stack) {
         stack.secrets = self.values.into_inner();
         // For each secret, these are the byte ranges that came from variables.
         stack.uses = self.uses.into_inner();
         stack.drop_unused_secrets();
 
-        // Prefer a secret that is exactly the variable's value to one that only contains it.
+        // `places` lists every secret in which a variable occurs. Choose one per variable, and
+        // prefer a secret that is exactly its value to one that only contains it.
         let mut locations = BTreeMap::new();
         for (variable, location) in self.places.into_inner() {
             match &location {
@@ -66,8 +69,8 @@ impl Secrets {
                 _ => {}
             }
         }
-        // `tracker` has followed each variable while the files were read. Given the secret that
-        // holds each value, it can complete its list of the stack's variables.
+        // `tracker` knows which variables the Compose file has used. Add each one's secret to that
+        // list.
         stack.variables = self.tracker.finish(&locations);
         stack.warnings.extend(self.tracker.warnings());
     }
@@ -164,8 +167,10 @@ impl Secrets {
             script += "'";
         }
         let secret = self.store(name, service, script.as_bytes());
+        // Record the byte ranges, at which the cluster can write new values into this secret.
         self.record_ranges(&secret, uses);
-        // Record that the variables' values are part of this secret, for checkouts that lack them.
+        // Also record that the variables can be read from this secret. A teammate whose `.env`
+        // lacks them can then deploy with the stored values.
         words
             .iter()
             .for_each(|word| self.record_secret_of_variables(word, &Place::PartOf(secret.clone())));

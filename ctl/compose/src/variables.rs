@@ -174,8 +174,10 @@ impl Variables {
         }
         let mut text = expanded.map_err(|error| position.error(error))?;
 
-        // A text with an unset variable can become a secret, which `disco secret set` fills in
-        // later. Prevent that where the user has already discarded a value from that command.
+        // `text` records the position of each unset variable, so that `disco secret set NAME` can
+        // fill it in later. Drop that position if the user once set the variable that way, and has
+        // since replaced or removed the value. Otherwise the plan would ask about a new secret
+        // again.
         self.forget_positions_of_replaced_overrides(&mut text);
         for name in unset {
             notes.warn_once(

@@ -55,7 +55,8 @@ pub(crate) fn as_compose(
         service["build"] = json!({ "context": ".", "args": args });
     }
 
-    // Only automatic deploys from git set `build_args`, and the warning's advice is meant for them.
+    // Warn about each `ARG` that is not passed on. Do so only if `build_args` is in use, which is
+    // the case only for automatic deploys from git.
     if !build_args.is_empty() {
         warn_of_unpassed_args(files, &name, &unpassed_args, service_env);
     }
@@ -81,6 +82,8 @@ pub(crate) fn as_compose(
 
 /// Returns the Compose field `env_file` for the service that is generated from `dockerfile`: the
 /// files that the options name, or else the `.env` beside it. Returns `None` if there is neither.
+///
+/// `tracker` knows which env files earlier deploys have stored in the cluster.
 fn env_file_field(
     files: &Files,
     dockerfile: &Path,
@@ -99,14 +102,15 @@ fn env_file_field(
         return Some(options.env_files.iter().map(absolute_path).collect());
     }
 
-    // A missing `.env` still counts if the cluster has stored its variables from another checkout.
+    // A teammate may have deployed a `.env` that this checkout lacks. Name it anyway, so that the
+    // service keeps the stored values.
     let dot_env_name = files.name_of(&dot_env);
     if !is_dot_env_missing || tracker.knows_file(&dot_env_name) {
         return Some(json!([".env"]));
     }
 
-    // The running service may have variables from a `.env` of which the cluster has no record. Note
-    // the missing file, so that the command can check whether this deploy would lose them.
+    // Earlier releases did not record the files, so the running service may still have variables
+    // from a `.env`. Note its absence, so that the deploy can check whether they would be lost.
     tracker.record_missing_locally(&dot_env_name);
     None
 }
@@ -188,8 +192,8 @@ impl Stage {
         self.env.extend(pairs);
     }
 
-    /// Returns the first TCP port among the `words` of an `EXPOSE` instruction. Fails if they use a
-    /// variable whose value only the cluster has.
+    /// Returns the first TCP port among the `words` of an `EXPOSE` instruction, after expanding
+    /// variables. `budget` limits the size of the expansion.
     fn first_exposed_port(
         &self,
         words: &[String],
@@ -207,6 +211,8 @@ impl Stage {
         };
         let ports =
             expand_or_empty(&words.join(" "), &value_at_runtime, budget).to_ascii_lowercase();
+        // A variable that was deployed from another checkout expands to a placeholder text, because
+        // the cluster never reveals stored values. The port is then unknown.
         if has_placeholder(&ports) {
             return Err(format!("EXPOSE {ports} names no port"));
         }
@@ -231,7 +237,8 @@ fn expand_or_empty(
 /// variables, and `build_args` names those of them that are also passed to the build.
 ///
 /// # Errors
-/// `EXPOSE` needs a value that only the cluster has, or the size budget is used up.
+/// `EXPOSE` uses a variable whose value is stored in the cluster but unknown here. Or the
+/// Dockerfile has exceeded `budget`, which limits the memory that a crafted file can take.
 fn port(
     text: &str,
     service_env: &Variables,
@@ -247,19 +254,22 @@ fn port(
         let Some((verb, words)) = words.split_first() else { continue };
         match verb.to_ascii_uppercase().as_str() {
             "FROM" => {
-                // Save the finished stage under its name. The new stage starts as a copy of its
-                // base, if that is an earlier stage.
+                // The line is `FROM [--flag] BASE [AS NAME]`. First save the finished stage, if it
+                // has a name.
                 let global_args = global_args.get_or_insert_with(|| stage.args.clone());
                 named_stages.extend(name.take().map(|name| (name, std::mem::take(&mut stage))));
+                // If BASE is an earlier stage, the new stage starts as a copy of it.
                 let mut words = words.iter().filter(|word| !word.starts_with("--"));
                 let global_value = |name: &str| global_args.get(name).cloned();
                 let base = words.next().map(|word| expand_or_empty(word, &global_value, budget));
                 let base = named_stages.get(&base.unwrap_or_default().to_ascii_lowercase());
                 stage = base.cloned().unwrap_or_default();
+                // Charge the size of that copy to the budget.
                 let values = stage.args.iter().chain(&stage.env);
                 budget.spend(
                     values.map(|(key, content)| VALUE_BYTES + key.len() + content.len()).sum(),
                 )?;
+                // Skip the word `AS`.
                 name = words.nth(1).map(|name| name.to_ascii_lowercase());
                 has_exposed_port = false;
             }

@@ -30,12 +30,14 @@ const WITHOUT_EFFECT: [&str; 11] = [
 /// builds.
 pub(crate) fn of<'a>(service: &Service<'a>) -> Option<&'a Node> {
     service.get("build").or_else(|| {
+        // Compare full image names, so that different spellings of one name match.
         let normalized_name = |node: &Node| {
             node.string()
                 .ok()
                 .map(|normalized_name| disco_model::services::image::full_name(&normalized_name))
         };
         let image_name = normalized_name(service.get("image")?)?;
+        // Search the Compose file's top-level `services` for an active one that builds this image.
         let Value::Map(services) = &service.shared.top.get("services")?.value else { return None };
         services
             .0
@@ -277,8 +279,9 @@ fn secret(service: &mut Service, item: &Node) -> Result<(String, Json), String> 
     let value = if let Some(file) = file {
         json!({ "file": resolve_location(service, &file.string()?, &file.place)? })
     } else if let Some(environment) = environment {
-        // `variable` saves the value for the builder, and returns `{ env: KEY }`. If the variable
-        // is unset, do not fail here: a dry run builds nothing, and `disco apply` reports it.
+        // Keep the variable's value on this machine for the builder, and refer to it as `{ env: KEY
+        // }`. KEY is the variable's name with the stack's name as a prefix. An unset variable is
+        // reported later, by `disco apply`, because it matters only if the image is really built.
         let variable_name = environment.string()?;
         variable(service, &variable_name).unwrap_or_else(|| json!({ "env": variable_name }))
     } else {

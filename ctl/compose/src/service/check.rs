@@ -35,6 +35,7 @@ const SOURCES: [(&str, &[&str]); 18] = [
 /// cluster.js.
 pub(crate) fn declaration(service: &Service) -> Result<(), String> {
     for (option, value) in &service.options {
+        // Look for an oversized secret among those that this option refers to.
         if let Some(name) = service.shared.secrets.longer_than(SECRET_BYTES_MAX, value) {
             let message = format!(
                 "the secret `{name}` has more than {SECRET_BYTES_MAX} bytes: mount it as a file"
@@ -48,6 +49,8 @@ pub(crate) fn declaration(service: &Service) -> Result<(), String> {
     let is_cause = |option: &&String| {
         let mut other_options = service.options.clone();
         other_options.remove(*option);
+        // Keep the service a container even without its `image` or `build`. Otherwise removing
+        // these would change the error for an unrelated reason.
         if !other_options.contains_key("build") {
             other_options.entry("image").or_insert(json!("any"));
         }
@@ -87,8 +90,8 @@ pub(crate) fn order(services: &[Service]) -> Result<(), String> {
         unblocked.iter().for_each(|name| _ = waiting.remove(name));
     }
 
-    // Every remaining service waits for another remaining one. So after as many steps as there are
-    // such services, a chain of dependencies is inside a cycle.
+    // Each remaining service is in a cycle, or waits for one. To name a cycle, start at any of them
+    // and follow the dependencies. After `waiting.len()` steps, the walk must have entered one.
     let chain = successors(waiting.values().next().copied(), |service| {
         waiting.get(&pending_dependency(service, &waiting)?).copied()
     });

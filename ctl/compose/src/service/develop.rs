@@ -99,13 +99,16 @@ fn rule(service: &Service, node: &Node) -> Result<WatchRule, String> {
     let build = local_build(service).map(|build| {
         (absolute(&build.context), build.dockerfile.unwrap_or_else(|| "Dockerfile".into()))
     });
+    // If `path` is bind-mounted at `target`, edits may reach the container without being copied.
     let is_mounted = target.as_ref().is_some_and(|target| is_bind_mounted(service, &path, target));
+    // This option also copies the files once when watching begins.
     let initial_sync = node.field("initial_sync").or_else(|| node.field("x-initialSync"));
 
     Ok(WatchRule {
         service: full_name(service.shared.stack, service.name),
         rebuilds: action == "rebuild",
         restarts: action.ends_with("restart"),
+        // A parsed command also has the shell operator, like `&`, at which it ended. Drop that.
         command: command
             .into_iter()
             .flat_map(|(words, _operator)| words)

@@ -80,7 +80,9 @@ fn parse_request(section: &str, item: &Node) -> Result<FileRequest, String> {
 fn file(service: &mut Service, section: &str, item: &Node) -> Result<(String, Json), String> {
     let mut request = parse_request(section, item)?;
 
-    // Get the content from the top-level `secrets` or `configs` entry.
+    // Get the content from the top-level `secrets` or `configs` entry. The loop skips fields until
+    // one supplies the content, and then returns. For a local file, `mounted_file` describes the
+    // bind mount that Docker would make.
     let secrets = service.shared.secrets;
     let definition = service.defined(section, &request.source, &item.place)?;
     for (field, value) in
@@ -95,6 +97,7 @@ fn file(service: &mut Service, section: &str, item: &Node) -> Result<(String, Js
             }
             "environment" => {
                 let name = value.string()?;
+                // Commands that only need the names of services tolerate an unset variable.
                 let text = service
                     .variable(&name)?
                     .or(service.shared.variables.tracker.reads_only_names().then_some(""))
@@ -102,6 +105,7 @@ fn file(service: &mut Service, section: &str, item: &Node) -> Result<(String, Js
                 (secrets.variable(&name, service.name, text), None)
             }
             "content" => (secrets.value(value.text()?, service.name, &request.source), None),
+            // `external: true` refers to a secret that the cluster already has.
             "external" if section == "secrets" && value.external()?.0 => {
                 (json!({ "secret": request.source }), None)
             }
@@ -139,6 +143,7 @@ fn read_local_file(
     let bytes = service.shared.files.bytes(&file);
 
     // Docker bind-mounts the file, so its own permissions apply where the request declares none.
+    // `adapt` lets Disco change the owner to the container's user. A declared `uid` rules that out.
     let is_declared = |name: &String| {
         request.permissions.contains_key(if name == "adapt" { "uid" } else { name })
     };
@@ -154,7 +159,8 @@ fn read_local_file(
         digest: Digest::new(sha256(&bytes)),
     };
 
-    // A config in UTF-8 goes into the declaration. Secrets and binary files are stored as secrets.
+    // A config in UTF-8 is written into the service's options as plain text. Secrets and binary
+    // files are stored as secrets.
     if section != "secrets"
         && let Ok(text) = str::from_utf8(&bytes)
     {

@@ -44,6 +44,7 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
             return Err(service.place.error(message));
         }
     }
+    // Separately from the options, keep a summary for the commands that pull or build images.
     service.image = summary(service, name)?;
     Ok(())
 }
@@ -51,15 +52,18 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
 /// Describes the image of `service` for the commands that decide whether to pull or build it.
 /// `name` is the Compose field `image`. Call this after the option `build` has been set.
 fn summary(service: &Service, name: Option<String>) -> Result<ServiceImage, String> {
+    // `policy` says when to pull. `prefers_registry` says to try pulling before building.
     let Pulling { policy, prefers_registry } = pull_policy(service)?;
     // A name with spaces, control characters or non-ASCII characters cannot be pulled or tagged.
     let name = name.filter(|name| name.chars().all(|c| c.is_ascii_graphic()));
-    // A service that only uses another service's image does not count as building it.
+    // `service.get` reads the Compose file. `service.options` is the converted result, which also
+    // has `build` if the service only uses an image that another service builds.
     let has_own_build = service.get("build").is_some();
     Ok(ServiceImage {
         service: full_name(service.shared.stack, service.name),
         build: service.options.get("build").filter(|_| has_own_build).cloned(),
         prefers_registry_image: prefers_registry && name.is_some(),
+        // `pull_policy: build` rebuilds the image even if it exists.
         is_always_built: service
             .get("pull_policy")
             .is_some_and(|node| node.string().is_ok_and(|word| word == "build")),

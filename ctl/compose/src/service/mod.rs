@@ -291,8 +291,8 @@ pub(crate) fn declare<'a>(
 }
 
 impl<'a> Service<'a> {
-    /// Starts the conversion of `entry`, one service in the Compose file. Everything after `fields`
-    /// is a result. Those start empty, and the functions that convert the fields fill them in.
+    /// Starts the conversion of `entry`, one service in the Compose file. The results, such as
+    /// `options`, start empty. The functions that convert the Compose fields fill them in.
     fn new(shared: &'a StackContext<'a>, entry: &'a Entry) -> Result<Service<'a>, String> {
         let Value::Map(fields) = &entry.value.value else {
             return Err(entry
@@ -306,6 +306,7 @@ impl<'a> Service<'a> {
             place: &entry.place,
             fields,
             options: Options::new(),
+            // Messages about protections that the service asks for, and that Disco cannot give.
             unprotected: Vec::new(),
             mounts: Vec::new(),
             mounted_files: Vec::new(),
@@ -316,6 +317,7 @@ impl<'a> Service<'a> {
             first_named_network: None,
             watched: Vec::new(),
             anonymous_volumes: Vec::new(),
+            // Whether HTTP requests go to the port that the image exposes.
             at_port_of_image: false,
         })
     }

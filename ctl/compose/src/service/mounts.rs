@@ -112,6 +112,8 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
 
 /// Adds `mount`, one entry of `volumes`, to `converted`. It is a tmpfs, Docker's socket, a path on
 /// the host, an anonymous volume or a named volume.
+///
+/// `mount.binds` has options for mounting a folder, such as not to create it. Volumes ignore them.
 fn convert(
     service: &mut Service,
     mount: &Mount,
@@ -128,8 +130,8 @@ fn convert(
         let options: Vec<&str> = options.chain(mount.read_only.then_some("ro")).collect();
         converted.tmpfs.push(in_memory(target, &options.join(","), position)?);
     } else if is_socket(source) && source.starts_with('/') {
-        // A socket works the same if it is mounted read-only, and then does not count as data that
-        // pins the service to its node.
+        // This is docker.sock or podman.sock. A socket also works if mounted read-only, and then
+        // does not count as data that pins the service to its node.
         converted.volumes.push(json!(format!("{source}:{target}:ro")));
     } else if source.starts_with(['.', '/', '~']) || mount.kind.as_deref() == Some("bind") {
         let path = service.path(source, position)?;
@@ -170,17 +172,21 @@ fn convert_named_volume(
     };
     let entry = match volume(service, &mount.source, position)? {
         Named::Folder(path) => {
-            // A named volume that binds a folder gets the image's files, like any volume.
+            // The volume stands for a folder, so mount that with extra options. As with any volume,
+            // it gets the image's files (`Copy`), and a subpath must exist already (`NoCreate`).
             let mut binds = mount.binds.clone();
             binds.extend((!mount.no_copy && !mount.read_only).then_some(BindOption::Copy));
             binds.extend(mount.subpath.is_some().then_some(BindOption::NoCreate));
             volume_entry(service, &with_subpath(path), mount, &binds, position)?
         }
         Named::Volume(name, is_shared) => {
+            // Shorten the name if it is too long for Disco.
             let name = fitting(name);
+            // Collect Disco's own options for the volume, like `size`, from its `x-disco` field.
             let definition = service.defined("volumes", &mount.source, position)?;
             let options = super::x_disco::of_volume(service, definition)?;
             service.volume_options.extend(options.map(|options| (name.clone(), options)));
+            // `is_shared` says that other projects may use the volume too.
             service.shared_volumes.extend(is_shared.then(|| name.clone()));
             volume_entry(service, &name, mount, &mount.binds, position)?
         }
@@ -211,6 +217,8 @@ fn convert_tmpfs_volume(
         return Err(position.error("a tmpfs begins empty, so it has no `subpath`"));
     }
     let name = mount.source.as_str();
+    // Find the services that mount this volume. Their entries are still unparsed, so look for the
+    // name as one part of a text like `name:/path` or `source=name`.
     let mounts_volume = |other: &&Entry| {
         texts_in(other, &["volumes"])
             .iter()
@@ -229,15 +237,17 @@ fn convert_tmpfs_volume(
         let suffix = if mount.read_only { ":ro" } else { "" };
         converted.shared_tmpfs.push(format!("{volume}:{}{suffix}", mount.target));
     }
+    // A shared tmpfs needs this entry too, because it supplies options like the size.
     converted.tmpfs.push(in_memory(&mount.target, options, position)?);
     Ok(())
 }
 
-/// Writes `mount` as `SOURCE:TARGET:OPTIONS`. `source` is the resolved volume name or path, and
-/// `binds` are the options for a path. Also records a path in the project, like `./data`.
+/// Writes `mount` as `SOURCE:TARGET:OPTIONS`. `source` is `mount.source` after resolving it to a
+/// volume name or a path. `binds` are the options to write if it is a path: `mount.binds`, plus any
+/// that the caller has added.
 ///
 /// # Errors
-/// Such a path does not exist, and the mount forbids creating it.
+/// The source is a missing path in the project's folder, and the mount forbids creating it.
 fn volume_entry(
     service: &mut Service,
     source: &str,
@@ -245,6 +255,7 @@ fn volume_entry(
     binds: &[BindOption],
     position: &FilePosition,
 ) -> Result<Json, String> {
+    // Remember each path in the project's folder, like `./data`, with its line in the Compose file.
     if source.starts_with('.') {
         service.mounts.push((source.to_owned(), position.to_string()));
         let must_exist = mount.binds.contains(&BindOption::NoCreate);

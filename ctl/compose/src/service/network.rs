@@ -162,7 +162,8 @@ fn join(service: &mut Service) -> Result<(), String> {
     Ok(())
 }
 
-/// Notes whether `network`, which `service` joins, may also contain containers of other projects.
+/// Records two facts about `network`, which `service` joins: whether other projects may join it too
+/// (`shared_networks`), and whether another project's Traefik may be in it.
 fn record_sharing(service: &mut Service, network: &Network) {
     // In a cluster, only an external network is open to other projects. When Disco replaces Docker
     // on the user's own machine, every network is, because network names are global there.
@@ -171,8 +172,9 @@ fn record_sharing(service: &mut Service, network: &Network) {
         service.shared_networks.push(network.name.clone());
     }
 
-    // Another project may run Traefik in a network with a well-known name, like `proxy`. Remember
-    // one such network, because the service's Traefik labels may be meant for that Traefik.
+    // A network that is external or has an explicit `name`, like `proxy`, is how projects usually
+    // reach a common Traefik. Remember the first one, since the service's labels may be meant for
+    // it.
     let has_well_known_name = network.is_external || network.is_named;
     if has_well_known_name && service.first_named_network.is_none() {
         service.first_named_network = Some(network.name.clone());

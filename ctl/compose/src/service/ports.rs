@@ -41,8 +41,11 @@ struct Port {
     is_host_mode: bool,
 }
 
-/// Converts `ports` into the declaration's ports. Expands ranges, removes duplicates, and applies
-/// the import's options for binding to localhost and for leaving port 80 to Disco's ingress.
+/// Converts the Compose field `ports` into the service's ports. Expands ranges and removes
+/// duplicates.
+///
+/// The user's script, cluster.js, imports the Compose file. Options of that import can bind the
+/// ports to localhost, and can reserve port 80 for Disco's reverse proxy (the ingress).
 pub(crate) fn read(service: &mut Service) -> Result<(), String> {
     let Some(node) = service.network_field("ports") else { return Ok(()) };
     let mut ports = Vec::new();
@@ -74,8 +77,9 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
     // Drop a binding to one address if the same port is also bound to all addresses.
     ports.retain(|port| port.at.is_none() || !seen.contains(&Port { at: None, ..*port }));
 
-    // If only the import's option bound the ports to localhost, containers must still reach them
-    // through the node, as they could with Docker.
+    // On the user's own machine, Disco may have bound ports to localhost that the file leaves open
+    // to all. With Docker, containers could reach those through the host. `hairpin` allows that
+    // too.
     let has_loopback =
         ports.iter().any(|port| port.at.is_some_and(|address| address.is_loopback()));
     if service.shared.is_on_machine && has_loopback && !has_explicit_loopback {
@@ -104,9 +108,12 @@ fn specific_address(entry: &Published) -> Result<Option<IpAddr>, String> {
 /// Returns the address to bind for an `entry` that names no specific one: 127.0.0.1 if the import
 /// in cluster.js has `ports: "localhost"`, and otherwise `None`, which means all addresses.
 fn default_address(service: &Service, entry: &Published) -> Option<IpAddr> {
+    // `outside` is the published port. Without one, there is nothing to bind.
     if !service.shared.at_localhost || entry.outside.is_none() || service.is_on_host() {
         return None;
     }
+    // The entry has no specific address, so any address that it has is a wildcard like `0.0.0.0`.
+    // Warn that this explicit wish is overridden.
     let asks_for_all_addresses = entry.address.is_some();
     if asks_for_all_addresses {
         let port = entry.inside.start();

@@ -179,7 +179,9 @@ fn split_field<'a>(
 fn make_program_plain_text(service: &Service, program: &mut Text, position: &FilePosition) {
     let variable_parts = std::mem::take(&mut program.variable_parts);
 
-    // `disco secret set` changes variables only inside secrets. Record that it cannot change these.
+    // A user can normally change a deployed variable with `disco secret set NAME`. That works only
+    // for values inside secrets. Record that these variables are in plain text (`NoSecret`), so
+    // that the command can explain why it cannot change them.
     for part in &variable_parts {
         service
             .shared
@@ -199,7 +201,8 @@ fn make_program_plain_text(service: &Service, program: &mut Text, position: &Fil
 /// that contains the value of a variable becomes a reference to a secret; any other stays a string.
 fn words_of(service: &Service, words: &[Text], option: &str) -> Vec<Json> {
     let StackContext { secrets, variables, .. } = service.shared;
-    // With `ARGS="-a -b"`, `run $ARGS` has two words that are each only a piece of the variable.
+    // With `ARGS="-a -b"`, `run $ARGS` is split into `-a` and `-b`. Both words come from `ARGS`,
+    // but neither is its whole value.
     let is_piece_of_variable = |word: &Text| {
         let Some(name) = word.variable() else { return false };
         let whole_value = variables.get(name);
@@ -207,7 +210,8 @@ fn words_of(service: &Service, words: &[Text], option: &str) -> Vec<Json> {
     };
     let convert_word = |(index, word): (usize, &Text)| {
         if is_piece_of_variable(word) {
-            // `secrets.value` would name all pieces after the variable, so choose distinct names.
+            // A secret is normally named after its variable, but `-a` and `-b` cannot both be
+            // `ARGS`. So name this one after its position, like `web-command-1`.
             let secret_name = format!("{}-{option}-{index}", service.name);
             secrets.store_text_as_secret(&secret_name, service.name, word)
         } else {

@@ -26,7 +26,9 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
         return Ok(());
     }
 
-    // If nothing names a port, the cluster uses the one that the image exposes.
+    // A router without a port goes to the service's only port. If neither the fields nor the labels
+    // mention any port, pass the special value `PORT_OF_IMAGE`. The cluster then uses the port that
+    // the image exposes.
     let names_no_port = ["ports", "expose", "network_mode"]
         .iter()
         .all(|field| service.get(field).is_none())
@@ -70,7 +72,9 @@ fn warning_if_labels_are_ignored(service: &Service) -> Option<String> {
     if let Some(reason) = service.shared.traefik.reason_to_ignore_labels {
         return Some(format!("Traefik's labels do not make `{name}` public: {reason}"));
     }
-    // On the user's own machine, the labels may be meant for another project's Traefik.
+    // When deploying to the user's own machine, the labels may be meant for another project's
+    // Traefik in a common network. That is not so if this Compose file has its own Traefik, which
+    // Disco has replaced (`is_left_out`).
     if let Some(network) = &service.first_named_network
         && service.shared.is_on_machine
         && !service.shared.traefik.is_left_out
@@ -80,6 +84,7 @@ fn warning_if_labels_are_ignored(service: &Service) -> Option<String> {
              it without Traefik, set `public` in `x-disco`"
         ));
     }
+    // The service uses another service's network, rather than its own or the host's.
     if service.options.contains_key("network") && !service.is_on_host() {
         let reason =
             "it has no network of its own; move the labels to the service whose network it uses";
@@ -90,7 +95,8 @@ fn warning_if_labels_are_ignored(service: &Service) -> Option<String> {
 
 /// Writes `routes` into the service's option `public`, in their shortest form.
 fn set_routes(service: &mut Service, routes: Vec<Json>) {
-    // Put the routes' ports first in `ports`. The very first is the default, which routes can omit.
+    // A route that names no port goes to the service's first port. So move the ports of the routes
+    // to the front of the service's port list. Routes to the first of them can then omit it.
     let mut ports: Vec<u16> =
         routes.iter().filter_map(|route| route["port"].as_u64()?.try_into().ok()).collect();
     ports.dedup();
@@ -100,8 +106,8 @@ fn set_routes(service: &mut Service, routes: Vec<Json>) {
     match &routes[..] {
         [] => {}
 
-        // Write a single route without `routes`, so that `cluster.stack()` can change its name and
-        // keep its options.
+        // Write a single route directly, without the list `routes`. The user's script can then
+        // override just its domain name, and keep its other options.
         [only] if only.get("redirect").is_none() => service.set("public", only.clone()),
         _ => service.set("public", json!({ "routes": routes })),
     }

@@ -41,8 +41,8 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
 }
 
 /// Returns whether `server`, an entry of the Compose field `dns`, should be used as one of the
-/// service's DNS servers. In Disco, the node sends DNS queries on the container's behalf. A server
-/// that the node cannot reach for it is dropped with a warning.
+/// service's DNS servers. In Disco, the node sends DNS queries on the container's behalf. If that
+/// cannot work for this server, warns and returns false.
 fn is_usable_dns_server(service: &Service, server: &str) -> Result<bool, String> {
     let networks =
         service.all().iter().filter_map(|other| other.value.field("networks")).flat_map(entries);
@@ -68,7 +68,8 @@ fn is_usable_dns_server(service: &Service, server: &str) -> Result<bool, String>
         return Ok(true);
     }
 
-    // The server may be a service that does not run, or that is in another network.
+    // If the address belongs to any other service, that service cannot answer: it is not started,
+    // or is in another network, or the address is IPv6.
     let is_address_of_service = networks
         .flat_map(|network| {
             ["ipv4_address", "ipv6_address"].map(|field| network.value.field(field))

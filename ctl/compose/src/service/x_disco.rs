@@ -133,9 +133,11 @@ fn takes_only_strings(name: &str) -> bool {
     INNER_TEXTS.contains(&name) || matches!(scalars(name), Some(Text | TextOrSecret))
 }
 
-/// Converts a YAML value inside the `x-disco` option `option` to JSON. `name` is the path to the
-/// value, like `env-TOKEN`. Unquoted numbers and booleans get their JSON types, unless `is_text` is
-/// set or the option takes only strings.
+/// Converts a YAML value inside the `x-disco` option `option` to JSON. `name` is used to name a
+/// secret, if the value must be stored as one. It consists of the keys so far, like `env-TOKEN`.
+///
+/// An unquoted `80` or `true` normally becomes a JSON number or boolean. It stays a string where
+/// only strings are allowed: in the whole option, or below one of its fields (`is_text`).
 fn json_of(service: &Service, node: &Node, option: &str, name: &str, is_text: bool) -> Json {
     let convert_child = |node: &Node, key: &str| {
         let is_text = is_text || field_takes_only_strings(option, key);

@@ -1,9 +1,9 @@
 //! Checks where a Compose file uses its variables.
 //!
-//! The cluster can fill in a variable's stored value, or a value from `disco secret set`, only in
-//! fields that can hold a secret, like `environment`. Other fields, like `image`, are printed in
-//! the plan. The `VariableTracker` records which variables `disco secret set` cannot change, and
-//! the reason (an `Obstacle`).
+//! The cluster can insert a value that it kept from an earlier deploy, or got from `disco secret
+//! set`. But it can do so only in fields that are sent as secrets, like `environment`, and not in
+//! plain ones like `image`. An `Obstacle` is a reason why `disco secret set` cannot change a
+//! variable.
 
 use super::{Obstacle, VariableTracker};
 use crate::yaml::{Entry, Map, Node, Text, Value};
@@ -31,8 +31,8 @@ pub(crate) fn check_fields(
 /// Checks the variables in all strings below `node`, and records in `tracker` those that `disco
 /// secret set` cannot change.
 ///
-/// For a node inside the service `web`, the caller passes that service as `service`, and leaves it
-/// out of `path`. So `services.web.image` has the path `["services", "image"]`.
+/// `path` has the keys that lead to `node`, without the name of the service. For example,
+/// `services.web.image` has the path `["services", "image"]`, and `service` is `Some("web")`.
 ///
 /// # Errors
 /// Fails if a field like `image`, which cannot hold a secret, uses a variable whose value only the
@@ -63,6 +63,7 @@ fn check<'a>(
                 path.pop();
             }
         }
+        // This field can hold a secret. Only its unset variables may be an obstacle.
         Value::Text(text) if takes_secrets(path) => record_unset_variables(tracker, text, path),
         Value::Text(text) => {
             // This field cannot hold a secret, so all its variables need local values.
@@ -75,19 +76,21 @@ fn check<'a>(
     Ok(())
 }
 
-/// Records the variables without a value in `text`, a field at `path` that can hold a secret, and
-/// whether `disco secret set` can supply them later.
+/// Records which unset variables `text` refers to, and whether `disco secret set` can supply them
+/// later. `text` is the value of the field at `path`, which can hold a secret.
 ///
 /// For example, `db://app:${PASSWORD}@db` is deployed as the secret `db://app:@db`, together with
 /// the offset at which `PASSWORD` belongs. The cluster can insert a value later only if it has that
 /// offset.
 fn record_unset_variables(tracker: &VariableTracker, text: &Text, path: &[&str]) {
+    // First, record the unset variables that have an offset.
     for (name, _offset) in text.unset_positions() {
         tracker.record_unset_in_secret_field(name);
     }
 
-    // Offsets are stored only for a service's `environment` (`path` omits the service's name), and
-    // not in projects from earlier releases.
+    // Then record an obstacle for each unset variable whose offset the cluster will not get.
+    // Offsets are stored only for a service's `environment`, and not in projects from earlier
+    // releases.
     let are_offsets_stored =
         tracker.can_fill_unset_later() && path.starts_with(&["services", "environment"]);
     for unset in &text.unset {

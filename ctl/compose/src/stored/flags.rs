@@ -23,8 +23,9 @@ impl VariableFlags {
         VariableFlags { send: names(send), remove: names(remove) }
     }
 
-    /// Checks `--send-var` and `--remove-var` against the `findings` from reading the stacks.
-    /// `names_services` says whether the command is limited to some services.
+    /// Checks that the variables named by `--send-var` and `--remove-var` can be sent or removed.
+    /// `findings` reports which variables the Compose files have used, with these flags already
+    /// applied. `names_services` says whether the command is limited to some services.
     ///
     /// # Errors
     /// A flag has something other than a name; a variable to send is not set locally or not used; a
@@ -51,15 +52,16 @@ impl VariableFlags {
             }
         }
         for name in &self.remove {
-            // `entries` lists the variables that have a value. The flag has already discarded the
-            // stored value, so any remaining one is local.
+            // `entries` lists the variables that this deploy gives a value. The cluster's value of
+            // `name` is already excluded, so an entry means that the variable is set locally.
             let is_set_locally = findings.entries.iter().any(|used| used.name == *name);
             if is_set_locally {
                 return Err(format!(
                     "cannot remove {name}: this folder or its shell sets it; delete it there first"
                 ));
             }
-            // `removed` lists what this deploy or an earlier one removes from the cluster.
+            // If the cluster has or once had the variable, applying the flag has put it into
+            // `removed`.
             let is_known_to_cluster = findings.removed.iter().any(|removal| removal.name == *name);
             if !is_known_to_cluster {
                 return Err(format!(

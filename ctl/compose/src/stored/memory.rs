@@ -57,29 +57,35 @@ impl Memory {
             .is_some_and(|(old_digests, ms)| *ms == given_ms && old_digests.contains(digest))
     }
 
-    /// Returns the record that the checkout saves after an apply. `findings` describes the local
-    /// variables that this apply has read. `stored` lists the cluster's variables as they were at
-    /// `read_ms`, just before the apply.
+    /// Returns this record (`Memory`) as it must be saved after an apply. `findings` describes the
+    /// local variables that the apply has read. `stored` lists the cluster's variables as they were
+    /// at `read_ms`, just before the apply.
     pub(super) fn after(&self, findings: &Findings, stored: &[Entry], read_ms: u64) -> Memory {
         let mut memory = self.clone();
         memory.record_used_variables(findings, read_ms);
         memory.record_unused_lines(findings, read_ms);
         for change in changes_of_apply(findings, read_ms) {
+            // The line that this apply deploys is now in sync with the cluster.
             memory.record_own_change(change, findings, stored, read_ms);
         }
         for change in changes_of_apply(findings, read_ms) {
+            // If the line was outdated before the user edited it, remember its old value, to
+            // recognize an undo later.
             memory.record_value_before_edit(self, &change.name, findings, stored);
         }
 
-        // Editing a line cancels a value from `disco secret set`. Remember the cancelled ones, so
-        // that a retry cancels them too if this apply fails.
+        // Editing a line ends a value from `disco secret set` (an override). Save the overrides
+        // that this apply ends, so that a retry ends them too if this apply fails.
         memory.replaced.extend(findings.ended_overrides.clone());
         memory
     }
 
-    /// If the user has edited an outdated line, saves the line's old digests from `before`, the
-    /// record of the previous apply. That lets a later apply recognize an undo: if Bob changes his
-    /// outdated `a` to `c` and then back, `a` can count as outdated again.
+    /// Remembers the old value of the variable `name`, if it was outdated and the user has now
+    /// edited it. That lets a later apply recognize an undo: if Bob changes his outdated `a` to `c`
+    /// and then back, `a` can count as outdated again.
+    ///
+    /// `before` is the record of the previous apply. `findings` describes the local variables now,
+    /// and `stored` those in the cluster.
     fn record_value_before_edit(
         &mut self,
         before: &Memory,
@@ -87,8 +93,11 @@ impl Memory {
         findings: &Findings,
         stored: &[Entry],
     ) {
+        // A name can have several digests, because several env files can set it.
         let Some(old_digests) = before.digests.get(name) else { return };
         let is_edited = self.digests.get(name) != Some(old_digests);
+        // The old value was outdated if the cluster had a newer one. `superseded_ms` is when that
+        // was set.
         if is_edited
             && let Some(superseded_ms) = before.newer_cluster_value_ms(name, findings, stored)
         {
@@ -128,7 +137,8 @@ impl Memory {
     /// Records that the local value of a variable is in sync with `change`, which this apply makes.
     /// Otherwise the next apply would mistake that change for somebody else's newer one.
     ///
-    /// `stored` lists the cluster's variables as they were at `read_ms`, just before this apply.
+    /// `findings` describes the local variables that this apply has read. `stored` lists the
+    /// cluster's variables as they were at `read_ms`, just before this apply.
     fn record_own_change(
         &mut self,
         change: &Entry,
@@ -137,11 +147,12 @@ impl Memory {
         read_ms: u64,
     ) {
         let name = &change.name;
-        // A line that this apply does not deploy stays out of sync. For example, `PASSWORD=c disco
-        // up` bypasses an outdated `PASSWORD` in `.env`.
+        // A line that this apply does not deploy stays out of sync. Either the cluster's value has
+        // won over it, or it is outdated and was bypassed, as `.env` is by `PASSWORD=c disco up`.
         if findings.uses_cluster_value(name) || self.is_unused_and_outdated(name, stored, read_ms) {
             return;
         }
+        // `given_ms` is the time of the change.
         self.mark_in_sync(name, change.given_ms);
     }
 

@@ -1,5 +1,5 @@
-//! Tracks the Compose variables whose values the cluster stores for a project, inside secrets. That
-//! lets a checkout of the project deploy even if its `.env` is missing or outdated.
+//! The cluster keeps the values of a project's Compose variables, like `${PASSWORD}`, in its
+//! secrets. So a teammate can deploy even if their `.env` is missing or outdated.
 //!
 //! The cluster does not reveal the values. It only lists the deployed variables in a [`Manifest`].
 //! Comparing the local files with that list yields [`Findings`], a report on each variable.
@@ -214,10 +214,12 @@ impl Known {
         chosen: &BTreeSet<String>,
         is_sent: impl Fn(&String) -> bool,
     ) {
+        // A variable reaches a service through a secret, or through a plain field like `image`.
         let affects_chosen =
             |entry: &Entry| affects_services(entry, &findings.plain_text_uses, chosen, &is_sent);
 
-        // Tell the user about a new or replaced value only if this command really deploys it.
+        // `verdicts` are the messages for the user. Mention a new or replaced value only if this
+        // command really deploys it.
         findings.verdicts.retain(|(name, verdict)| match verdict {
             Verdict::Replaces | Verdict::Adds => {
                 findings.entries.iter().any(|entry| entry.name == *name && affects_chosen(entry))
@@ -226,8 +228,9 @@ impl Known {
             Verdict::Kept | Verdict::Overridden | Verdict::LocalIsOutdated => true,
         });
 
-        // Suppose that only `db` uses `PASSWORD`. After `disco up web`, `db` still has the old
-        // password, so the manifest must keep its old entry. A new variable has no old entry.
+        // `entries` will overwrite the manifest's entries. Suppose that only `db` uses `PASSWORD`.
+        // After `disco up web`, `db` still has the old password. So drop the new entry, which
+        // leaves the old one in the manifest. A new variable has no old entry to protect.
         let is_new =
             |entry: &Entry| self.manifest.entries.iter().all(|old| old.key() != entry.key());
         findings.entries.retain(|entry| affects_chosen(entry) || is_new(entry));
@@ -315,15 +318,18 @@ impl Known {
         }
     }
 
-    /// Returns the deployed entries that carry over to the next manifest. If only some services are
-    /// applied, all do. Otherwise, an entry does if its secret remains in the cluster without being
-    /// sent again: a service of an inactive profile, or a stack's data, may still need it.
+    /// Returns the entries of the current manifest that are copied into the next one.
+    ///
+    /// If the command applies only some services, all entries are copied. With `applies_all`, the
+    /// manifest is rebuilt from the local files. An old entry is then copied only if its secret
+    /// stays in the cluster without being sent again, as for a service whose profile is inactive.
     fn retained_entries(
         &self,
         findings: &Findings,
         applies_all: bool,
         is_sent: impl Fn(&String) -> bool,
     ) -> EntriesByKey<'_> {
+        // `composed` lists the cluster's secrets that contain variables.
         let remains = |secret: &String| self.cluster.composed.contains(secret) && !is_sent(secret);
         let is_retained = |entry: &&Entry| {
             if !applies_all {
@@ -385,8 +391,9 @@ impl Known {
         None
     }
 
-    /// Returns whether this apply would take the `deployed` variable away from its services,
-    /// although the user may not know that, because the value came from elsewhere.
+    /// Returns whether this apply would remove the `deployed` variable without the user knowing.
+    /// That is so if services use it now, the new configuration does not, and somebody else
+    /// deployed it.
     fn may_be_lost_by_accident(&self, deployed: &Entry, findings: &Findings) -> bool {
         let has_stored_value = deployed.secret().is_some();
         let was_in_use = !self.manifest.unused.contains(&deployed.name);
@@ -394,10 +401,13 @@ impl Known {
             .entries
             .iter()
             .any(|new| new.stack == deployed.stack && new.name == deployed.name);
+        // With `--remove-var NAME`, the removal is deliberate.
         let is_named_by_remove_var = self.flags.remove.contains(&deployed.name);
 
-        // A user who deployed the value from this folder knows that it is gone now. An automatic
-        // deploy from git has no such user, and never sees the files that git ignores.
+        // `checkout_id` identifies this project folder. A user who deployed the value from here
+        // knows that it is gone. Automatic deploys from git all have the id `GIT`. No user watches
+        // them, and they never see git-ignored files like `.env`, so any loss there may be an
+        // accident.
         let is_deploy_from_git = self.checkout_id == GIT;
         let came_from_elsewhere =
             is_deploy_from_git || !deployed.was_deployed_by(&self.checkout_id);

@@ -139,6 +139,7 @@ impl Traefik {
                 "add `labels: \"traefik\"` to the attributes of the import in cluster.js",
             ),
             (
+                // As in `--entrypoints.web.http.middlewares=auth`, which applies to all routers.
                 has("http.middlewares"),
                 "an entry point of Traefik has a middleware, which may require a login",
             ),
@@ -148,8 +149,8 @@ impl Traefik {
             reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason));
 
         let middlewares = Middlewares::of(retained, left_out, secrets, full_name);
-        // If a Traefik does run, in this Compose file or in another one that the caller has read,
-        // it handles the labels itself.
+        // If a Traefik does run, it handles the labels itself. The caller sets `has_traefik` if it
+        // has found one in another Compose file.
         let runs_in_other_stack = reading.adjustments.has_traefik;
         let runs = runs_in_other_stack || retained.iter().any(|service| is_traefik(service));
         Traefik {
@@ -158,7 +159,7 @@ impl Traefik {
             is_left_out: left_out.iter().any(|service| is_traefik(service)),
             needs_enable: has("exposedbydefault=false"),
             middlewares,
-            // The route names that services have claimed. None has been converted yet.
+            // Starts empty. Each service adds its route names when it is converted.
             reserved_names: RefCell::default(),
         }
     }
@@ -300,11 +301,14 @@ fn select_safe_routes<'a>(
                 continue;
             }
         };
+        // The router has one route for each of its names, and their options are in the same order.
         let names_of_routes = router.names.iter().flatten();
         for (name, options) in names_of_routes.zip(options_of_routes) {
             let route = Route { name, options, router };
             if is_needed_and_safe(&route, routers, warn) && !is_shadowed(&route, &selected) {
-                // The name can be taken only by a route without this one's access restriction.
+                // If an earlier route has the same name, `is_shadowed` has let this one pass only
+                // because it adds an access restriction. Replace the earlier route with this safer
+                // one.
                 selected.retain(|earlier| earlier.name != name);
                 selected.push(route);
             }
@@ -316,7 +320,9 @@ fn select_safe_routes<'a>(
     selected
 }
 
-/// Checks `route` against all `routers` of its service. Warns if the route is unsafe.
+/// Returns whether `route` should be published, given all `routers` of its service. It is not
+/// needed if it only redirects to HTTPS. It is unsafe if it would bypass another router; that also
+/// causes a warning.
 fn is_needed_and_safe(
     route: &Route,
     routers: &[Router],
@@ -327,7 +333,8 @@ fn is_needed_and_safe(
     if routers.iter().any(|other| router.redirects_to_https_router(other, &name.host)) {
         return false;
     }
-    // A route that receives the requests of an unpublished router would skip its access checks.
+    // Suppose that a router for `/admin` requires a login, and could not be converted. A route for
+    // `/` would then receive the requests for `/admin`, without the login.
     if let Some(bypassed) = routers.iter().find(|other| other.could_be_bypassed_by(router, name)) {
         warn(
             router.place,
@@ -359,7 +366,10 @@ fn is_shadowed(route: &Route, earlier: &[Route]) -> bool {
 }
 
 /// Finds the first of one service's `routes` that the cluster would refuse. Returns its name, the
-/// position of its label, and the reason. `is_redirect_by_name` has the other services' routes.
+/// position of its label, and the reason.
+///
+/// The keys of the map `is_redirect_by_name` are the names that other services have taken. Each
+/// value says whether that route is a redirect.
 fn first_conflict<'a>(
     routes: &[Route<'a>],
     is_redirect_by_name: &BTreeMap<PublicName, bool>,

@@ -37,15 +37,15 @@ impl VariableTracker {
         Some(local_value)
     }
 
-    /// Handles a variable whose local value loses to an override. Returns the text to insert for
-    /// it.
+    /// Handles a variable for which an override takes precedence over `local_value`. Returns the
+    /// text to insert for it, which is normally still the local value: the cluster applies the
+    /// override.
     ///
-    /// Suppose that `.env` has `PASSWORD=a`, and the override is `b`. This still returns `a`. The
-    /// secret `db://app:a@db` is sent with the byte range of `PASSWORD`, and the cluster puts `b`
-    /// there.
+    /// Suppose that `.env` has `PASSWORD=a`, and the override is `b`. We send the secret
+    /// `db://app:a@db` with the byte range of `PASSWORD`, and the cluster puts `b` there.
     fn use_override<'a>(&'a self, file: &str, name: &str, local_value: &'a str) -> &'a str {
-        // The local value takes no effect, so the cluster's record of the variable keeps its digest
-        // and the time of its last change.
+        // Build the variable's entry for the cluster's list. The local value takes no effect, so
+        // keep the previous digest, and the previous time of change (`given_ms`).
         let mut entry = self.entry_for_local_value(file, name, local_value);
         if let Some((previous, _placeholder)) = self.previous_entry(file, name) {
             entry.digest = previous.digest.clone();
@@ -75,18 +75,19 @@ impl VariableTracker {
     /// that it replaces the cluster's value or is new.
     fn use_local_value(&self, file: &str, name: &str, local_value: &str) {
         let mut entry = self.entry_for_local_value(file, name, local_value);
+        // The caller has decided that the local value wins, so it replaces the override.
         if self.has_override(name) {
             self.record_verdict(name, Verdict::Replaces);
         } else if let Some((previous, _placeholder)) = self.previous_entry(file, name) {
             match (&previous.digest, &entry.digest) {
-                // An unchanged value keeps the time of its last change.
+                // The value is unchanged, so keep the time of its last change (`given_ms`).
                 (Some(old), Some(new)) if old == new => entry.given_ms = previous.given_ms,
                 (Some(_), Some(_)) => self.record_verdict(name, Verdict::Replaces),
                 // Earlier releases have no digests, so only the cluster can compare the values.
                 _ => {}
             }
         } else if self.known.cluster.manifest.is_some() {
-            // The cluster has a list of its variables, and this one is not in it.
+            // The cluster has a list of its variables (the manifest), and this one is not in it.
             self.record_verdict(name, Verdict::Adds);
         }
         self.record_use(entry, local_value);
@@ -118,7 +119,8 @@ impl VariableTracker {
     ) -> Option<String> {
         let Some(local_value) = local_value else { return self.nested_without_local_value(name) };
 
-        // Record a variable from outside the file like a `${NAME}`, so that the cluster stores it.
+        // If `PASSWORD` comes from outside this file, register it as if the Compose file had used
+        // `${PASSWORD}`, so that the cluster stores it. Only that side effect is needed.
         if !is_set_in_file {
             _ = self.value(COMPOSE_INTERPOLATION, name, Some(local_value));
         }
@@ -126,8 +128,8 @@ impl VariableTracker {
             return self.placeholder_for(name).map(str::to_owned);
         }
 
-        // The cluster is not told which part of `URL` is the password. Record that a later
-        // `disco secret set PASSWORD` therefore cannot change `URL`.
+        // No override applies now. A local password is sent as an unmarked part of `URL`, so record
+        // that a later `disco secret set PASSWORD` cannot change it there.
         self.record_secret_set_obstacle(name, Obstacle::Nested);
 
         let newer_value = self.nested_placeholder_if_outdated(name, local_value);
@@ -148,19 +150,21 @@ impl VariableTracker {
     /// deployed a newer password than `local_value`, returns its placeholder. Otherwise returns
     /// `None`.
     fn nested_placeholder_if_outdated(&self, name: &str, local_value: &str) -> Option<&str> {
-        // Such a `$name` is looked up like a `${NAME}` in the Compose file.
+        // Stored variables are grouped by env file. `COMPOSE_INTERPOLATION` is the pseudo file for
+        // `${NAME}` in the Compose file, and nested variables are looked up there too.
         if !self.is_local_value_outdated(COMPOSE_INTERPOLATION, name, local_value) {
             return None;
         }
         let placeholder = self.placeholder_for(name)?;
-        // A stored value that is empty has no placeholder text.
+        // If the cluster's value is empty, so is the placeholder. Keep the local value then.
         if placeholder.is_empty() {
             return None;
         }
         self.record_verdict(name, Verdict::LocalIsOutdated);
 
-        // The placeholder changes the text of `URL`, which must not count as an edit by the user.
-        // Remember the local password, so that the check for edits can restore the original text.
+        // Later, `URL` is compared with its text at the last deploy, to see whether the user has
+        // edited it. Save the local password, so that the comparison can put it back in place of
+        // the placeholder.
         self.local_values_by_placeholder
             .borrow_mut()
             .insert(placeholder.to_owned(), local_value.into());

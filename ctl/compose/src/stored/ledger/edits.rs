@@ -18,8 +18,8 @@ struct LocalChange {
 impl VariableTracker {
     /// Returns whether `local_value` is outdated and must not be deployed.
     ///
-    /// Bob's value is outdated if he has not edited it since his last deploy, and Ann has meanwhile
-    /// deployed a different value or removed the variable.
+    /// It is outdated if the user has not edited it since their last deploy, and a teammate has
+    /// meanwhile deployed a different value or removed the variable.
     pub(super) fn is_local_value_outdated(
         &self,
         file: &str,
@@ -29,6 +29,7 @@ impl VariableTracker {
         // A cluster of an earlier release offers no digests by which to compare values.
         let Some(local_digest) = self.known.digest(name, local_value) else { return false };
 
+        // A value that is named with `--send-var`, or set in the shell, is always deployed.
         let is_forced_by_send_var = self.known.flags.send.contains(name);
         if is_forced_by_send_var || self.comes_from_shell(file, name, local_value) {
             return false;
@@ -37,7 +38,9 @@ impl VariableTracker {
             return self.was_removed_meanwhile(file, name, local_value);
         };
 
-        // If an empty local value would erase a stored one, the command asks the user instead.
+        // The value is outdated if it differs from the cluster's, and was last edited before that
+        // one. An empty value that would erase the cluster's is handled elsewhere, by asking the
+        // user.
         self.differs_from_stored(name, &local_digest, stored)
             && self.is_local_value_older(local_value, stored)
             && !self.erases_stored_value(file, name, local_value)
@@ -137,13 +140,16 @@ impl VariableTracker {
     /// Finds out whether the user has edited `local_value` since this checkout's last deploy, by
     /// comparing digests. Records the new digest for the next deploy.
     fn record_local_change(&self, file: &str, name: &str, local_value: &str) -> LocalChange {
-        // Shell variables are remembered as `$NAME`, separately from the lines of env files.
+        // `COMPOSE_INTERPOLATION` in place of a file means a `${NAME}` in the Compose file, which
+        // the shell can supply. Such a value is saved under the key `$NAME`, apart from env files'
+        // lines.
         let is_from_shell = file == COMPOSE_INTERPOLATION && self.shell_names.contains(name);
         let key = if is_from_shell { format!("${name}") } else { name.to_owned() };
         let digest = self.line_digest(local_value);
 
-        // In a new checkout, an empty `NAME=` usually comes from a copied sample file. Only in the
-        // shell, as in `NAME= disco up`, is it clearly meant to erase the cluster's value.
+        // The last argument says whether the value counts as edited if no digest was saved. An
+        // empty `NAME=` in a new checkout does not, because it usually comes from a sample file. In
+        // the shell, as in `NAME= disco up`, it is clearly meant to erase the cluster's value.
         let erases_stored_value = self.erases_stored_value(file, name, local_value);
         let change = self.compare_with_last_deploy(
             name,
@@ -155,7 +161,8 @@ impl VariableTracker {
         let mut findings = self.findings.borrow_mut();
         findings.digests.insert((key, digest));
 
-        // Make the command ask before an empty line erases a value by accident.
+        // Make the command ask before an empty line erases a value by accident. With an override,
+        // the empty line has no effect anyway.
         let is_deliberate = change.is_edited || is_from_shell;
         if erases_stored_value && !is_deliberate && !self.has_override(name) {
             findings.emptied.insert(name.into());
@@ -163,8 +170,12 @@ impl VariableTracker {
         change
     }
 
-    /// Compares `digest`, that of the local value of `name`, with the digest that the last deploy
-    /// saved under `key`. If none was saved, the value counts as edited only if `is_edit_if_new`.
+    /// Returns whether the user has edited the variable `name` since the last deploy. `digest` is
+    /// that of its local value now. `self.known.memory` has the digests from the last deploy, and
+    /// `key` is the variable's key there.
+    ///
+    /// If no digest was saved, there is nothing to compare with, and `is_edit_if_new` is the
+    /// answer.
     fn compare_with_last_deploy(
         &self,
         name: &str,
@@ -178,8 +189,9 @@ impl VariableTracker {
             return LocalChange { is_edited: true, is_reverted: false };
         }
 
-        // Suppose that an override hides the local value `a`. The user changes it to `b`, that
-        // deploy fails, and the user goes back to `a`. That reverts the edit.
+        // An edit normally cancels an override, but an undone edit must not. Suppose that the
+        // override hides the local value `a`. The user changes it to `b`, that deploy fails, and
+        // the user goes back to `a`. That counts as reverted, and the override stays.
         let is_reverted =
             self.override_set_ms(name).is_some_and(|set_ms| memory.is_undone(key, digest, set_ms));
         LocalChange {
@@ -199,7 +211,10 @@ impl VariableTracker {
         let mut warnings = Vec::new();
         for (name, local_digest) in &findings.digests {
             let replaces_cluster_value = findings.has(name, Verdict::Replaces);
+            // With `--send-var`, the user has explicitly asked to deploy the local value.
             let is_forced_by_send_var = flags.send.contains(name);
+            // `before_edit` has the digests of outdated values that the user has edited (`old`
+            // above).
             let is_back_at_outdated_value = match memory.before_edit.get(name) {
                 Some((outdated_digests, _superseded_ms)) => outdated_digests.contains(local_digest),
                 None => false,

@@ -17,11 +17,13 @@ impl VariableTracker {
         file_state: FileState,
     ) -> Option<&str> {
         let Some((entry, placeholder)) = self.stored(file, name) else {
-            // An earlier release may have stored a value without listing it. Note the name, for a
-            // later check that the deploy loses no secret.
+            // The cluster does not list this variable. But earlier releases kept no list, so a
+            // running service may still have it. Note the name, so that the deploy can check that
+            // nothing is lost.
             self.record_missing_locally(name);
             return None;
         };
+        // The user has passed `--remove-var NAME`.
         let is_named_by_remove_var = self.known.flags.remove.contains(name);
         if is_named_by_remove_var {
             return None;
@@ -33,10 +35,12 @@ impl VariableTracker {
             return None;
         }
 
-        // Tell the user that the stored value stays, unless that value is empty.
+        // The stored value stays. Tell the user, unless it is empty, in which case the placeholder
+        // is just the empty string.
         if !placeholder.is_empty() {
             self.record_verdict(name, Verdict::Kept);
         }
+        // Keep the variable in the list that this deploy sends to the cluster.
         self.record_use(entry.clone(), placeholder);
         Some(placeholder)
     }
@@ -54,13 +58,17 @@ impl VariableTracker {
         // A checkout can always take back a value that it deployed itself.
         let mut is_deleted = stored.was_deployed_by(&self.known.checkout_id);
 
-        // Deleting a line from a service's `env_file` also removes a teammate's value.
+        // A teammate's value is removed only if the user has deleted its line from a service's
+        // `env_file` that still exists. `COMPOSE_INTERPOLATION` is no such file: it stands for
+        // `${NAME}` in the Compose file.
         let had_line_at_last_deploy = self.known.memory.digests.contains_key(name);
         let is_in_existing_env_file =
             file != COMPOSE_INTERPOLATION && file_state == FileState::Present;
         if had_line_at_last_deploy && is_in_existing_env_file {
+            // Remember the deletion as if the line had the special value `DELETED`.
             self.record_deleted_line(name);
-            // If the teammate has set the variable again since the deletion, that value stays.
+            // If that "value" is older than the cluster's, the teammate has set the variable again
+            // since the deletion, and it stays.
             let was_set_again = self.known.is_outdated(DELETED, stored);
             is_deleted |= !was_set_again;
         }
@@ -69,9 +77,11 @@ impl VariableTracker {
         }
 
         if had_line_at_last_deploy {
+            // Also keep outdated lines in other checkouts from bringing the variable back.
             self.record_permanent_removal(stored);
         } else {
-            // The value came from the shell, as in `KEY=x disco up`.
+            // The value came from the shell, as in `KEY=x disco up`. Other checkouts may deploy it
+            // again.
             self.drop_stored_value(stored);
         }
         true
@@ -84,7 +94,8 @@ impl VariableTracker {
     }
 
     /// Handles the flag `--remove-var name`, with which the user deletes a variable from the
-    /// cluster. Records the removal of its stored values, for all env files.
+    /// cluster. Removes its stored values for all env files. The time of the removal is recorded,
+    /// so that a teammate's outdated `.env` cannot bring the variable back.
     pub(super) fn apply_remove_var(&self, name: &str) {
         if let Some(stored_by_file) = self.stored.get(name) {
             for (entry, _placeholder) in stored_by_file.values() {
@@ -92,8 +103,8 @@ impl VariableTracker {
             }
         }
 
-        // The flag is refused if it removes nothing. So that the command can be repeated, also
-        // count a removal by an earlier deploy.
+        // Running the same command twice should succeed, but a later check fails if the flag has
+        // removed nothing. So also report the removals that the cluster lists from earlier deploys.
         let earlier = self.known.manifest.removed.iter().filter(|entry| entry.name == name);
         self.findings.borrow_mut().removed.extend(earlier.cloned());
 

@@ -91,12 +91,12 @@ impl VariableTracker {
         // Values from `disco secret set` are available as `${NAME}` in every stack.
         let overrides = tracker.override_entries();
 
-        // Earlier deploys have stored these variables for this stack.
+        // The manifest is the cluster's list of the variables that earlier deploys have stored.
         let applied = known.manifest.entries.iter().filter(|entry| entry.stack == stack);
 
-        // Compose also reads `.env` for `${NAME}`. So if `.env` was stored as a service's
-        // `env_file`, list its variables again under the pseudo file name that stands for
-        // `${NAME}`.
+        // Entries are grouped by env file. Those for `${NAME}` in the Compose file have the pseudo
+        // file name `COMPOSE_INTERPOLATION`. Compose reads `.env` for `${NAME}` too, so copy the
+        // entries of `.env` into that group.
         let from_dot_env: Vec<_> = applied
             .clone()
             .filter(|entry| entry.file == ".env")
@@ -119,14 +119,17 @@ impl VariableTracker {
     /// Assigns a placeholder to each of the cluster's variables in `entries`, and adds it to
     /// `self.stored`. If two entries have the same name and env file, the later one wins.
     fn assign_placeholders<'a>(&mut self, entries: impl Iterator<Item = &'a Entry>) {
-        // Placeholders are numbered. Variables with the same name and secret share a number.
+        // Placeholders are numbered. `entry.secret()` names the secret in which the cluster keeps
+        // the value. Entries with the same name and secret have the same value, so they share a
+        // number.
         let mut numbers = BTreeMap::new();
         for entry in entries {
             let name_and_secret = (&entry.name, entry.secret());
             let number =
                 *numbers.entry(name_and_secret).or_insert_with(|| self.add_placeholder(entry));
 
-            // An empty value needs no placeholder, unless `disco secret set` has overridden it.
+            // `Place::Empty` means that no secret holds the value, because it is empty. Such a
+            // value needs no placeholder, unless `disco secret set` has overridden it.
             let is_empty = entry.place == Place::Empty && !self.has_override(&entry.name);
             let text = if is_empty { String::new() } else { format!("{OPEN}{number}{CLOSE}") };
             let by_file = self.stored.entry(entry.name.clone()).or_default();
@@ -202,13 +205,15 @@ impl VariableTracker {
     /// Returns the report on all variables that the Compose file uses. Call this after the whole
     /// file has been read, and the values have been put into `secrets`.
     pub(crate) fn finish(&self, secrets: &SecretsByNameAndValue) -> Findings {
+        // Delete the variables that the user has named with `--remove-var`.
         let named_by_remove_var = &self.known.flags.remove;
         for name in named_by_remove_var {
             self.apply_remove_var(name);
         }
 
-        // List each used variable with the secret that holds it, so that a checkout which lacks the
-        // value can reuse it later. An empty value needs no secret.
+        // `used_values` is grouped by variable, and then by env file. Set each entry's `place` to
+        // the secret that holds its value, so that a checkout which lacks the value can reuse it.
+        // An empty value (`Place::Empty`) needs no secret.
         let mut findings = self.findings.borrow().clone();
         for values_by_file in self.used_values.take().into_values() {
             for (mut entry, value) in values_by_file.into_values() {

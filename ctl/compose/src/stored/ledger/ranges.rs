@@ -1,7 +1,8 @@
-//! Finds the byte ranges of the variables inside a secret, like the password in a URL.
+//! Finds the byte ranges of the variables inside a secret, like the password in a URL. The cluster
+//! needs a range to replace a variable's value later, as for `disco secret set PASSWORD`.
 //!
-//! The cluster needs a range to insert a value later: either one from `disco secret set`, or a
-//! stored value that this checkout lacks and has marked with a *placeholder* text.
+//! If the local value is missing or outdated, the text has a *placeholder* instead: a marker that
+//! the cluster replaces with the value from an earlier deploy.
 
 use super::VariableTracker;
 use crate::{stored::Obstacle, yaml::Text};
@@ -20,7 +21,7 @@ impl VariableTracker {
             ..VariableUse::default()
         };
 
-        // Add the placeholders, each with the secret from which the cluster takes the value.
+        // Add the placeholders. `kept` tells the cluster where it has stored the value to insert.
         let mut uses = Vec::new();
         for (bytes, (name, stored_value)) in self.placeholders_in(&text.text) {
             uses.push(VariableUse { kept: Some(stored_value.clone()), ..use_at(name, bytes) });
@@ -47,16 +48,18 @@ impl VariableTracker {
         uses
     }
 
-    /// Returns whether `value`, a substring of a secret that came from the variable `name`, is that
-    /// variable's whole local value. Only then can `disco secret set` replace the substring later.
+    /// Returns whether `disco secret set NAME` could later replace `value`, the part of a secret
+    /// that came from the variable `name`. It can if `value` is the variable's whole local value.
     ///
-    /// If that command can never apply here, records an obstacle, for a message to the user.
+    /// For a partial or composite value, also records that the command cannot change this variable,
+    /// so that the user can be told. The reason `NoSecret` is used because no secret holds the
+    /// variable as one replaceable piece.
     fn check_replaceable(&self, name: &str, value: &str) -> bool {
         let used_values = self.used_values.borrow();
         // A variable that is not tracked, like `COMPOSE_PROJECT_NAME`, needs no message.
         let Some(values_by_file) = used_values.get(name) else { return false };
 
-        // A substring with a placeholder is not a local value.
+        // If `value` contains a placeholder, it is not a local value.
         if let Some((_range, (variable_of_placeholder, _))) = self.placeholders_in(value).next() {
             // With `URL=db://$PASSWORD@db`, the value of `URL` may hold the placeholder of
             // `PASSWORD`. `URL` then cannot be replaced as a whole.
@@ -69,7 +72,8 @@ impl VariableTracker {
         // With `ARGS="-a -b"`, `run $ARGS` is split into words, so `value` is only `-a`.
         let is_whole_value = values_by_file.values().any(|(_entry, whole)| whole == value);
         if !is_whole_value {
-            // The cluster cannot supply such a value to a checkout that lacks the variable either.
+            // No secret has the whole value, so a teammate who lacks it cannot get it from the
+            // cluster.
             self.unrecoverable_names.borrow_mut().insert(name.to_owned());
             self.record_secret_set_obstacle(name, Obstacle::NoSecret);
         }
