@@ -140,6 +140,7 @@ pub(crate) async fn serve_transfer<S>(
             let answerer = Answerer::new(service, caller, &slot, &limits);
             let open_request = &mut open_request;
             let answer = move |request| {
+                // Store the guard in the outer variable, so that it outlives this closure.
                 *open_request = Some(answerer.slot.request());
                 let answering = answerer.answer(request);
                 async {
@@ -148,8 +149,9 @@ pub(crate) async fn serve_transfer<S>(
                 }
             };
 
-            // Limit the rate only if there are other nodes, whose heartbeats the transfer could
-            // delay. A request for a method that only nodes call also proves that there are some.
+            // A transfer is slowed down so that it does not delay heartbeats, which exist only if
+            // the cluster has other nodes. `limits.peers` wraps a function that counts them. Even
+            // if it says 0, a call that only nodes make shows that the caller is another node.
             let count_other_nodes = &limits.peers.0;
             let has_peers = count_other_nodes() > 0;
             let socket_to_pace =

@@ -1,9 +1,9 @@
 //! Decides which connections of a port are closed (evicted) when there are too many. Does no I/O.
 //!
-//! A connection passes through *stages*, from its first byte to `Known`, where its caller is
-//! authenticated. Each stage has limited slots. A *group* is the connections of one caller, or else
-//! of one source network. The largest group loses first, so that a flood cannot push out the
-//! others.
+//! A connection passes through *stages*, from its first byte to `Known`, where the client is
+//! authenticated. Each stage has limited slots. Connections are counted in *groups* (or parties):
+//! by client once that is known, and by source network before. The largest group loses first, so
+//! that a flood cannot push out the others.
 
 use std::{
     cmp::Reverse,
@@ -146,8 +146,8 @@ impl<T> Table<T> {
     /// `source` is the client's IP network, or `None` for a Unix socket, which needs no TLS
     /// handshake.
     ///
-    /// Returns the connection's id, and the `close_signal` of each evicted connection. The caller
-    /// (`admission`) closes the connections with these.
+    /// Returns the connection's id, and the `close_signal` of each evicted connection. Use these
+    /// signals to actually close those connections.
     ///
     /// # Errors
     /// The stage is full, and no connection may be evicted.
@@ -286,10 +286,6 @@ impl<T> Table<T> {
 
     /// Evicts connections at `stage` until one more connection fits. `newcomer` is the group of
     /// that connection. Returns the close signals of the evicted connections.
-    ///
-    /// A group (also called a party) loses connections by its *load*, which is its number of
-    /// connections at this stage. Very new connections, and those that a known caller is using, are
-    /// *protected*: they are harder to evict.
     fn make_room(
         &mut self,
         stage: ConnectionStage,
@@ -321,8 +317,13 @@ impl<T> Table<T> {
         newcomer: ConnectionGroup,
         now: Instant,
     ) -> Option<u64> {
+        // A group's load is its number of connections at this stage. Networks from which known
+        // clients have connected get a discount.
         let loads = self.loads(stage, newcomer);
         let at_stage = self.open.iter().filter(|(_, connection)| connection.stage == stage);
+        // A connection is protected if it is very new, or in use by a known client. It can then be
+        // evicted only if its group's load clearly exceeds the newcomer's, or, for a new one, by
+        // its own group.
         let candidates = at_stage.filter(|(_, connection)| {
             let excess_load = loads[&connection.group] - loads[&newcomer];
             connection.may_be_evicted_by(newcomer, excess_load, now)

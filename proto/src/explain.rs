@@ -131,8 +131,9 @@ fn explain_io(error: &io::Error) -> String {
 
 /// Describes a TLS error, and notes whose certificate was rejected, if any.
 fn explain_tls(error: &TlsError) -> ConnectionFailure {
-    // `is_refused` means a refused TCP connection, so it is false for all TLS errors. `verdict` is
-    // the error of Disco's own certificate check, if that check has rejected the certificate.
+    // `theirs` is for a peer's certificate that we reject. Its `verdict` is the error from Disco's
+    // own verifier, if any. `ours` is for our certificate that the peer rejects. `is_refused` is
+    // unrelated to certificates: it means TCP's "connection refused".
     let theirs = |reason: &dyn fmt::Display, verdict| ConnectionFailure {
         words: format!("its certificate is refused: {reason}"),
         rejected: Some(RejectedSide::Theirs(verdict)),
@@ -146,6 +147,7 @@ fn explain_tls(error: &TlsError) -> ConnectionFailure {
 
     match error {
         TlsError::InvalidCertificate(CertificateError::Other(other)) => theirs(other, Some(other.0.clone())),
+        // `RejectedSide::Theirs` does not cover expiry, so this is only a message.
         TlsError::InvalidCertificate(CertificateError::Expired) => "its certificate has expired".to_owned().into(),
         TlsError::InvalidCertificate(reason) => theirs(reason, None),
         TlsError::AlertReceived(AlertDescription::CertificateExpired) => ours(": expired"),

@@ -176,7 +176,8 @@ impl Pacer {
     /// link's queue adds little delay, and otherwise drops below the link's rate, so that the queue
     /// drains.
     fn next_limit(&mut self, round_trip: Duration, rate: f64) -> f64 {
-        // Estimate the queue's delay as the excess over the shortest recent round trip.
+        // Estimate the queue's delay as the excess over the shortest recent round trip. Keep the
+        // minimum of this period and of the previous one, so that older samples are forgotten.
         let [previous, current] = &mut self.shortest_round_trips;
         self.samples_in_period = (self.samples_in_period + 1) % PERIOD_SAMPLES;
         if self.samples_in_period == 0 {
@@ -189,8 +190,9 @@ impl Pacer {
         if delay <= DELAY_MAX {
             self.limit *= if delay < DELAY_NEGLIGIBLE { FAST_GROWTH } else { SLOW_GROWTH };
         } else if rate > RATE_MIN {
-            // While there is a queue, data is acknowledged at the link's rate. A side that hardly
-            // sends has not caused the queue, and keeps its limit.
+            // There is a queue, so the link is saturated, and the recent peak rate is its capacity.
+            // Limit the transfer to a fraction of that. A nearly idle transfer (`RATE_MIN` or less)
+            // has not caused the queue, and keeps its limit.
             self.limit = (self.recent_peak_rate * DRAINING_SHARE).max(RATE_MIN);
         }
         self.limit

@@ -91,7 +91,7 @@ impl Listener {
 }
 
 /// Accepts connections until the future is dropped. Open connections run on `spawner`, and outlive
-/// the future.
+/// the future. Besides limits, `limits` holds the server's connections to the rest of the node.
 ///
 /// # Errors
 /// The listening socket itself is broken.
@@ -113,10 +113,10 @@ where
     match listener {
         Listener::Tcp(listener, tls) => loop {
             for _ in 0..ACCEPTS_IN_A_ROW {
-                // A node behind a router cannot be reached, so it dials out on request, and then
-                // serves that connection as if it had accepted it. Such sockets arrive through a
-                // queue that `limits` carries. They come first, so that a flood of other
-                // connections cannot delay them.
+                // A node behind a router cannot be reached. So when a peer asks, the node calls
+                // that peer back, and serves the connection as if it had accepted it.
+                // `next_callback` waits for such a socket. These come first, so that a flood of
+                // other connections cannot delay them.
                 let dialed_out = next_callback(&acceptor.limits);
                 match or(dialed_out, listener.accept()).await {
                     Ok((socket, address)) => acceptor.admit_tcp(socket, address, Arc::clone(&tls)),
@@ -179,6 +179,7 @@ where
     /// Spawns a task that handles the connection according to its first byte.
     fn admit_tcp(&self, socket: Async<TcpStream>, address: SocketAddr, tls: Arc<ServerConfig>) {
         let source = SourceNetwork::of(address.ip());
+        // The client is not identified yet, so count the connection under its source network.
         let Some(slot) = self.admission.accept(Some(source), ConnectionGroup::Source(source))
         else {
             return log::debug!("{address}: closed: too many connections");
@@ -198,14 +199,16 @@ where
             // `until_evicted` fails if the deadline passes, or another connection takes the slot.
             match until_evicted(&slot, deadline, purpose_of(&socket)).await {
                 Ok(ConnectionPurpose::Requests) => {}
-                // Traffic between two services. Hand the socket to the process that proxies it.
+                // Traffic between two services. `take_link` wraps a function that hands the socket
+                // to the process that proxies such traffic.
                 Ok(ConnectionPurpose::Link) => {
                     if let Ok(socket) = socket.into_inner() {
                         (limits.take_link.0)(socket);
                     }
                     return;
                 }
-                // This node cannot reach the other node, and has asked it to connect instead.
+                // We could not reach another node, and have asked it to connect to us instead.
+                // `callbacks` hands the socket to the task that waits for it.
                 Ok(ConnectionPurpose::Callback) => {
                     let accepted =
                         Box::pin(until_evicted(&slot, deadline, limits.callbacks.accept(socket)))
@@ -282,8 +285,8 @@ async fn serve_tls<S>(
         Err(error) => return log::debug!("{address}: {}", explain(&error)),
     };
 
-    // A caller without a certificate can later prove its identity by signing `session`, a value
-    // that both sides derive from the keys of this TLS connection.
+    // `connection` is the TLS state. A caller without a certificate can later prove its identity by
+    // signing `session`, a value that both sides derive from this connection's keys.
     let connection = stream.get_ref().1;
     let certificate = connection
         .peer_certificates()
@@ -292,11 +295,15 @@ async fn serve_tls<S>(
     let session = certificate.is_none().then(|| session_of(connection));
     let caller = Caller { certificate, address, uid: None, session };
 
+    // From now on, count the connection under the caller's identity instead of its network. This
+    // fails if there is no slot for another known caller.
     if !slot.begin_serving((limits.identify_caller.0)(&caller)) {
         return log::debug!("{}: closed: too many callers", caller.address);
     }
 
     if connection.alpn_protocol() == Some(transfer::PROTOCOL) {
+        // `stream` owns the TCP socket. Get a second handle to it, for limiting the transfer's
+        // rate.
         let socket = stream.get_ref().0.inner.get_ref().try_clone().ok();
         let slot = Arc::new(slot);
         return Box::pin(serve_transfer(stream, socket, service, caller, slot, limits)).await;

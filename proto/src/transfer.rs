@@ -98,7 +98,8 @@ pub(crate) async fn call(
     let (mut parts, body) = request.into_parts();
     let path = HeaderValue::from_str(parts.uri.path()).expect("a path has no control characters");
     parts.headers.insert(PATH, path);
-    // A node limits its own sending rate. With any other peer, this side limits both directions.
+    // If the peer is a node, it paces what it sends, so we pace only our own sending. Otherwise we
+    // pace both directions.
     let is_peer_a_node = is_between_nodes(parts.uri.path());
     let silence_max = silence_in(&parts.headers).unwrap_or(silence_max);
 
@@ -109,7 +110,9 @@ pub(crate) async fn call(
         let (from, to) = split(io);
         let send = async {
             match Writer::new(to).send(async { (parts.headers, body) }).await {
-                // `send` never succeeds. `Ok` has the error of the request's body.
+                // After the request, `send` goes on with heartbeats, so it returns only on a
+                // failure. `Ok` means that the connection is fine, but `body` has yielded this
+                // error.
                 Ok(body_error) => Err(body_error),
                 // Writing has failed. Let `receive` decide the result, because the reply or a TLS
                 // alert may still be there to read.
@@ -173,14 +176,17 @@ pub(crate) async fn serve<F: Future<Output = http::Response<Body>>>(
     let mut reader = Reader::new(from, silence_max);
     let mut headers = reader.head().await?;
     let path = headers.remove(PATH).ok_or_else(malformed)?;
+    // The request may ask us to tolerate a longer silence than our default.
     reader.silence_max = silence_in(&headers).unwrap_or_default().max(silence_max);
 
     let (sender, frames) = bounded(1);
     let request = http::Request::post(path.as_bytes()).body(body_of(frames, None));
     let mut request = request.map_err(|_| malformed())?;
     *request.headers_mut() = headers;
+    // Now that the path is known, get the socket to pace, if any.
     let socket_to_pace = socket_to_pace(request.uri().path());
-    // A node limits its own sending rate. With any other peer, this side limits both directions.
+    // If the peer is a node, it paces what it sends, so we pace only our own sending. Otherwise we
+    // pace both directions.
     let is_peer_a_node = is_between_nodes(request.uri().path());
 
     // Send the reply while the request's body is still arriving.
@@ -242,8 +248,9 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         Writer { to, heartbeat: Timer::after(HEARTBEAT_EVERY), buffer: Vec::new() }
     }
 
-    /// Sends a request or a reply, and then heartbeats for ever. Returns `Err` if the connection
-    /// fails, and `Ok` with the body's error if the message's body fails.
+    /// Sends a request or a reply, and then heartbeats for ever. So this returns only if something
+    /// fails. The result tells the two kinds of failure apart: `Err` is an I/O error on the
+    /// connection, and `Ok(status)` is an error that the message's body has yielded.
     ///
     /// Heartbeats are sent unasked, because a ping would wait behind unread data. A side that is
     /// reading notices a lost peer when the peer's heartbeats stop. A side that is not reading

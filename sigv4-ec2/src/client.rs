@@ -140,13 +140,13 @@ impl Builder {
             ));
         }
 
-        // Find the custom endpoints, in the builder or in `AWS_ENDPOINT_URL_<SERVICE>`. A custom
-        // EC2 endpoint in the builder can also serve IAM and Instance Connect.
+        // Find the custom endpoints, in the builder or in `AWS_ENDPOINT_URL_<SERVICE>`. The
+        // builder's EC2 endpoint also serves as a fallback. For IAM it comes before the variable,
+        // and for Instance Connect after it.
         let variable = |service| self.environment.endpoint(service).map(str::to_owned);
         let iam = self.iam.or_else(|| self.ec2.clone()).or_else(|| variable("IAM"));
         let instance_connect = variable("EC2_INSTANCE_CONNECT").or_else(|| self.ec2.clone());
         let ec2 = self.ec2.or_else(|| variable("EC2"));
-        // Amazon's own tools use the same name for this variable.
         let route53 = variable("ROUTE_53");
         for url in [&ec2, &iam, &instance_connect, &route53].into_iter().flatten() {
             let host = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
@@ -160,6 +160,8 @@ impl Builder {
         let ecr = endpoint::ecr(&self.region, self.environment.endpoint("ECR"));
 
         // Trust the given root certificates, or else the file that `AWS_CA_BUNDLE` names.
+        // `roots_setting` says where they came from, for an `Error::Setting`, which `setting`
+        // builds.
         let (roots_setting, roots) = match (self.roots, self.environment.value("AWS_CA_BUNDLE")) {
             (None, Some(path)) => {
                 let roots_setting = format!("AWS_CA_BUNDLE={path}");

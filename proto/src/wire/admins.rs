@@ -10,12 +10,12 @@ use disco_model::{
 };
 use tonic::Status;
 
-/// Converts a forwarded request to add an administrator into a write to the cluster's state. The
-/// forwarding node has already checked the certificate request.
+/// Converts a forwarded request to add an administrator into an `Ask`, which is a request to the
+/// cluster's state machine. The forwarding node has already checked the certificate request.
 ///
-/// `issue` is the request to issue the certificate. Its field `by` identifies the requesting
-/// client, and `scope` says what the new certificate allows. `sender` is the public key with which
-/// that client has authenticated. It is `None` if the client is a node.
+/// `issue.by` says who is adding the administrator, and `issue.scope` what the new certificate
+/// allows. `sender` is the public key with which the requester has authenticated, or `None` for a
+/// node.
 ///
 /// # Errors
 /// `invalid`: `by` or `scope` cannot be decoded.
@@ -29,6 +29,7 @@ pub fn question(issue: v1::AdminIssue, sender: Option<PublicKey>) -> Result<Ask,
         .transpose()
         .map_err(|error| refuse("invalid", format!("`scope`: {error}")))?;
 
+    // These two numbers only identify the request, so that a retry is not applied twice.
     let id = RequestId { client: issue.client, sequence: issue.sequence };
     Ok(Ask::Write {
         id,
@@ -42,16 +43,19 @@ pub fn question(issue: v1::AdminIssue, sender: Option<PublicKey>) -> Result<Ask,
     })
 }
 
-/// Converts the list of administrators to protobuf. `admins` is `None` if the cluster keeps no list
-/// yet. In that case the cluster accepts administrators even though they are not listed, so
-/// `unlisted_until_ms` has its maximum value.
+/// Converts the list of administrators to protobuf.
+///
+/// Certificates from before the list existed are accepted until `unlisted_until_ms`. `admins` is
+/// `None` if the cluster has no list yet, so they are then accepted without a time limit.
 pub fn listing(admins: Option<Admins>) -> v1::Admins {
     let Some(admins) = admins else {
         return v1::Admins { listed: Vec::new(), unlisted_until_ms: u64::MAX };
     };
 
     let listed = admins.listed.into_iter().map(|admin| {
+        // Only a deploy certificate has a project, and a list of permissions (`allow`).
         let (scope, project, allow) = match admin.scope {
+            // An earlier release recorded no scope, so all three stay empty.
             None => Default::default(),
             Some(AdminScope::Admin) => ("admin", String::new(), Vec::new()),
             Some(AdminScope::Deploy(project, permissions)) => {

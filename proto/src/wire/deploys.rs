@@ -51,7 +51,9 @@ fn branches(listed: Vec<v1::DeployBranch>) -> DeployReport {
 /// Converts the state of a project's Git deploy to protobuf.
 pub(super) fn view(view: DeployView) -> v1::Deploy {
     let DeployView { git, branch, record, is_watched, tag, preview_of, mut previews } = view;
+    // The commit that should run: the pinned one, or else the newest of the branch (`head`).
     let wanted = record.desired_commit().cloned();
+    // The commit that an idle deploy task should start on.
     let next = record.next().cloned();
     let (failed_commit, fault) = record.failed.unzip();
     // `previews` maps a branch to the project that is its preview deployment.
@@ -79,6 +81,7 @@ pub(super) fn view(view: DeployView) -> v1::Deploy {
         git_error: record.git_error,
         awaits_poll: record.awaits_poll,
         is_pinned: record.pin.is_some(),
+        // The pin may name a stored version of the project instead of a commit.
         pinned_version: if let Some(PinnedCommit::Version(number)) = record.pin {
             Some(number)
         } else {
@@ -87,6 +90,7 @@ pub(super) fn view(view: DeployView) -> v1::Deploy {
         // `attempt` identifies the running attempt, and `tries` counts the attempts at its commit.
         attempt: record.current_attempt.as_ref().map_or(0, |attempt| attempt.index),
         tries: record.current_attempt.as_ref().map_or(0, |attempt| attempt.tries),
+        // The commit of the running attempt, and the last one that was deployed.
         building: record.current_attempt.map(|attempt| attempt.commit),
         deployed: record.deployed,
     }

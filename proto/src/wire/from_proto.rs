@@ -369,6 +369,7 @@ fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
         NetworkLimit::Link { service, target, max } => {
             NetworkLimit::Link { service: cut(service), target: cut(target), max }
         }
+        // A service's logs do not reach their external destination (the log drain).
         NetworkLimit::Drain(service, DrainProblem::Fails { reason: why }) => {
             NetworkLimit::Drain(cut(service), DrainProblem::Fails { reason: cut(why) })
         }
@@ -378,8 +379,10 @@ fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
         NetworkLimit::FailingSite(site) => {
             NetworkLimit::FailingSite(FailingSite { service: cut(site.service), ..site })
         }
+        // The node's container network does not work.
         NetworkLimit::NoSwitch { reason: why } => NetworkLimit::NoSwitch { reason: cut(why) },
         NetworkLimit::NoAddress { at } => NetworkLimit::NoAddress { at: cut(at) },
+        // The reverse proxy for outside clients (visitors) has reached a limit.
         NetworkLimit::Visitors(VisitorProblem::Limit(limit)) => {
             NetworkLimit::Visitors(VisitorProblem::Limit(match limit {
                 VisitorLimit::Share(service) => VisitorLimit::Share(cut(service)),
@@ -387,7 +390,8 @@ fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
                 VisitorLimit::Memory | VisitorLimit::Files => limit,
             }))
         }
-        // These problems have no texts.
+        // These have no texts: a restart of the reverse proxy, a full connection table in the
+        // kernel, and a proxy's limit.
         limit @ (NetworkLimit::Visitors(VisitorProblem::Restart)
         | NetworkLimit::Table { .. }
         | NetworkLimit::Proxy { .. }) => limit,
@@ -489,6 +493,7 @@ pub fn peers(wire: Vec<v1::PeerAddress>) -> Result<Vec<ManagerContact>, Status> 
 
 /// Parses a request to change the cluster's settings.
 fn settings(change: v1::ConfigureRequest) -> Result<SettingsChange, Status> {
+    // What the cluster does when it has fewer nodes than `min_nodes`.
     let below_min = match change.below_min.as_deref() {
         None => None,
         Some("stop") => Some(BelowMin::Stop),
@@ -501,14 +506,14 @@ fn settings(change: v1::ConfigureRequest) -> Result<SettingsChange, Status> {
         managers: change.managers,
         min_nodes: change.min_nodes,
         max_nodes: change.max_nodes,
+        // The request has no field for the settings that are `None` here, so they stay unchanged.
         nodes: None,
         max_launches_per_hour: change.max_launches_per_hour,
         replace_after_ms: change.replace_after_ms,
         below_min,
         notify: change.notify,
         heartbeat: change.heartbeat,
-        // client.js cannot set `dns`, because only cluster.js can define the functions that manage
-        // DNS records.
+        // Only cluster.js can set `dns`, because it defines the functions that manage DNS records.
         dns: None,
         network_range: None,
         seeds: None,

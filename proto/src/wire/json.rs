@@ -230,6 +230,7 @@ fn run(run: &v1::Run) -> Value {
     json!({ "task": run.task, "due_ms": run.due_ms, "ended_ms": ended_ms, "failure": non_empty(&run.failure) })
 }
 
+/// Returns the JSON for one task (replica) of `service`.
 fn task(service: &str, task: &v1::Task) -> Value {
     let exit = match (task.exit_code, task.exit_signal) {
         (None, None) => Value::Null,
@@ -247,13 +248,17 @@ fn task(service: &str, task: &v1::Task) -> Value {
         "exit": exit,
         "last_error": non_empty(&task.last_error),
         "note": note,
+        // The host of the task's node.
         "address": non_empty(&task.address),
+        // The container's own address in the cluster's network.
         "ip": non_empty(&task.ip),
         "ports": ports,
+        // The hosts of those `ports` that are open at another address than `address`.
         "ports_at": BTreeMap::from_iter(&task.ports_at),
         "version": task.version,
         "restarts": task.restarts,
         "pid": Some(task.pid).filter(|pid| *pid != 0),
+        // Whether the task should be running.
         "wanted": task.wanted,
         // How much of the task's image has been pulled, in percent.
         "fetched": task.fetched,

@@ -130,8 +130,8 @@ fn draft(apply: v1::Apply) -> Result<VersionDraft, Status> {
         evaluation,
     } = apply;
 
-    // `evaluation` and `base` come from the plan that the user has confirmed. They say what the
-    // script declared then, and what state the project had.
+    // If the user has confirmed a plan, `evaluation` is what the script declared for that plan.
+    // `base` identifies the state that the project had at that time.
     let evaluation = if evaluation.is_empty() {
         None
     } else {
@@ -139,7 +139,9 @@ fn draft(apply: v1::Apply) -> Result<VersionDraft, Status> {
     };
 
     let secret = |v1::StackSecret { name, stack, value, composition }| {
-        // `composition` says where the Compose file's variables are in the value.
+        // `stack` names the Compose project that the secret comes from. A value like
+        // `db://app:${PASSWORD}@db` was built from variables, and `composition` has their byte
+        // ranges.
         let composition =
             if composition.is_empty() { None } else { Some(composition_of(&composition)?) };
         Ok((name, StackSecret { stack, value: SecretValue::new(value), composition }))
@@ -155,6 +157,7 @@ fn draft(apply: v1::Apply) -> Result<VersionDraft, Status> {
         files: files.into_iter().collect(),
         secrets,
         images,
+        // The Compose files themselves, which are stored encrypted.
         sources: (!sources.is_empty()).then(|| SecretValue::new(sources)),
         commit,
         commit_author,

@@ -178,6 +178,7 @@ pub fn report(report: &NodeReport) -> v1::ReportRequest {
         member: report.member.map_or(0, |member| member.0),
         applied: report.applied,
         leads: report.is_leader,
+        // Another node has refused this report as coming from a duplicate of this node.
         doubled: report.is_duplicate,
         state: report.state.as_ref().map(codec::encode).unwrap_or_default(),
         old_processes: old_processes(&report.old_processes),
@@ -187,15 +188,19 @@ pub fn report(report: &NodeReport) -> v1::ReportRequest {
         docker: report.docker.as_ref().map(codec::encode).unwrap_or_default(),
         tasks: codec::encode(&report.tasks),
         round_trip_ms: report.round_trip_ms,
+        // These three track a replacement of the cluster's CA: the newest CA that the node trusts,
+        // the newest that has signed a certificate for it, and the one that its server presents.
         believes: report.certificate_status.newest_trusted_ca,
         certified: report.certificate_status.newest_signing_ca,
         shows: report.certificate_status.server_ca,
         wall_ms: report.wall_ms,
         task_users: report.task_users.as_str().into(),
+        // The node is about to stop, and asks to be relieved of its Raft vote.
         departs: report.is_departing,
         is_shutting_down: report.is_shutting_down,
         lacks_memory_controller: report.lacks_memory_controller,
         tables: report.tables_edition,
+        // How much of its machine the node gives to the cluster.
         offer: codec::encode(&report.offer),
         architecture: report.architecture.clone(),
         hostname: report.hostname.clone(),
@@ -204,7 +209,7 @@ pub fn report(report: &NodeReport) -> v1::ReportRequest {
         name: report.name.clone(),
         labels: report.labels.clone().into_iter().collect(),
         unreached: report.unreachable_managers.clone(),
-        // The sender adds the fingerprint of the last reply that it has received.
+        // This identifies the last reply that the node has received. The sending code fills it in.
         known_edition: None,
     }
 }
@@ -342,7 +347,8 @@ pub fn status(view: StatusView) -> v1::Status {
 }
 
 /// Converts a volume to protobuf, with its backups and its mirror, which is a live replica on
-/// another node. The caller adds the declared size limit, or the cloud disk that holds the volume.
+/// another node. The fields for the size limit and the cloud disk are left empty, for the caller to
+/// fill in.
 fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
     let VolumeRecord { node, created_ms: made_ms, number, restored_ms, former_names, .. } =
         view.record;
@@ -375,6 +381,7 @@ fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
         copies,
         moves_to,
         move_step: move_step.into(),
+        // The volume is left out of the automatic backups.
         left_out: view.has_no_backup_schedule,
         // How long the backups are kept if the volume is removed.
         kept_ms: view.retention_ms,
@@ -428,7 +435,8 @@ fn backup_repository(
     cluster: ClusterId,
 ) -> v1::VolumeCopies {
     let node = repository.node().map(|node| node.to_string()).unwrap_or_default();
-    // The repository is in a bucket, or in a folder on a node. The other text stays empty.
+    // The repository is either in a bucket or on a node, so one of `bucket` and `folder` is empty.
+    // `repository.folder()` returns the folder inside the bucket.
     let bucket = repository
         .folder(cluster, number)
         .map(|folder| format!("s3:{}/{}", folder.endpoint, folder.path))
@@ -474,8 +482,10 @@ fn backup_repository(
     }
 }
 
-/// Converts a volume that is not in use to protobuf. Either it was removed and waits in the trash,
-/// or it is new and its data is still arriving.
+/// Converts a volume that no service can use to protobuf. Despite its name, `TrashedVolume` covers
+/// two cases: a removed volume that waits for deletion, and a new one whose data is still arriving.
+///
+/// The protocol's field names cannot change, so several differ from those in the model.
 fn trashed_volume(volume: TrashedVolume) -> v1::Volume {
     // When the data will be deleted automatically, or 0 for never.
     let deleted_ms = volume.deleted_ms().unwrap_or_default();
@@ -913,8 +923,10 @@ fn node(
             .iter()
             .find(|clock| clock.node == record.id)
             .map_or(0, |clock| clock.ahead_ms),
+        // The record lacks these two fields and `cannot_be_called`. The caller fills them in.
         old_processes: Vec::new(),
         cannot_mirror: String::new(),
+        // Whether each service runs as its own Unix user, or all run as the daemon's.
         task_users: task_users.get(&record.id).copied().unwrap_or_default().as_str().into(),
         id: record.id.to_string(),
         name: record.name,
