@@ -174,7 +174,8 @@ impl UpstreamCall {
         // These two are set once the visitor has stopped sending in a tunnel.
         let mut last_downloaded_bytes = None;
         let mut idle_deadline_ms = 0;
-        // Drive both directions. The first arm that matches decides whether to keep waiting.
+        // Poll the upload and the download together. `Poll::Ready` means that a direction has
+        // ended, and the first arm that matches the pair decides whether to keep waiting.
         poll_fn(|cx| match (self.upload.poll(cx, visitor), download.poll(cx, &mut self.body)) {
             // Only the upload remains. Let it continue until its deadline.
             (Poll::Pending, Poll::Ready(BodyStage::Done)) if awaits_upload => {
@@ -183,9 +184,11 @@ impl UpstreamCall {
             // The download has ended, or the visitor's upload is broken.
             (_, Poll::Ready(_)) | (Poll::Ready(BodyStage::SourceFailed), _) => Poll::Ready(()),
             // The visitor has stopped sending in a tunnel, but may still be reading, as `docker
-            // exec` does at the end of its input. Pass the close on, and restart the timeout
-            // whenever the server sends more.
+            // exec` does at the end of its input. Keep the tunnel open until it has been idle for
+            // the timeout.
             (Poll::Ready(BodyStage::Done), _) if is_tunnel => {
+                // True on the first poll, which passes the visitor's close on to the server. True
+                // again whenever the server has sent more, which restarts the timeout.
                 if last_downloaded_bytes != Some(download.sent_bytes) {
                     self.upload.pump.close_sink(cx);
                     last_downloaded_bytes = Some(download.sent_bytes);

@@ -192,6 +192,10 @@ impl IngressCapacity {
         service: &str,
         address: Option<IpAddr>,
     ) -> Result<CapacityPermit, VisitorLimit> {
+        // Only the node's limit looks at `cost`. The other two compare what the service or the
+        // address already uses with what is still free, so that neither can take everything. An
+        // address is refused unless the free capacity is `REQUEST_FREE_TO_USED_RATIO` times its
+        // usage.
         let free = self.check_node_limit(cost)?;
         let service_account = self.check_service_limit(service, free)?;
         let address_account =
@@ -224,6 +228,8 @@ impl IngressCapacity {
             Some(account) => account.clone(),
             None => services.entry(service.to_owned()).or_default().clone(),
         };
+        // `is_within_share` tests `used < 7 * free`, which is the same as using less than seven
+        // eighths of `used + free`. It must hold for both memory and file descriptors.
         if account.get().both_resources_satisfy(free, is_within_share) {
             Ok(account)
         } else {

@@ -94,6 +94,8 @@ async fn next_request(
             if let Some(request) = scanner.take_request(&mut wire.input.borrow_mut()).transpose() {
                 return Poll::Ready(Some(request));
             }
+            // Read more input. `true` means that bytes have arrived, and `false` that the visitor
+            // has closed the connection.
             match wire.poll_fill(cx) {
                 Poll::Ready(Ok(true)) => {}
                 Poll::Ready(_) => return Poll::Ready(None),
@@ -101,7 +103,7 @@ async fn next_request(
             }
         }
 
-        // A large head needs a reservation of its own.
+        // A large head must reserve its memory. `WINDOW` is 64 KiB, enough for the largest head.
         let buffered_bytes = wire.input.borrow().len();
         if buffered_bytes > SMALL_HEAD_BYTES && large_head_permit.is_none() {
             large_head_permit =

@@ -274,10 +274,12 @@ impl SupervisedProcess for IngressResources {
     }
 }
 
-/// Sends the table to the process. Returns false if protected routes had to be blocked, because the
-/// process is from an older release that would ignore their protection.
+/// Sends the routing table to the ingress process. Returns false if some routes had to be blocked.
 ///
-/// Omitting those routes would be unsafe: a route with a shorter path would get their requests.
+/// A route is "protected" if it has options that keep clients or headers out, such as an IP allow
+/// list. A process from an older release would ignore those options, so it is told to refuse all
+/// requests for such a route. Omitting the route would be unsafe: a route with a shorter path would
+/// get its requests.
 pub(crate) async fn send_table(
     stream: &Async<UnixStream>,
     mut table: IngressTable,
@@ -286,12 +288,14 @@ pub(crate) async fn send_table(
         |route: &IngressRoute| route.options.as_ref().is_some_and(|options| options.protects());
     let mut is_complete = true;
     if table.routes.iter().any(is_protected) {
+        // The answer to `QuerySockets` also says whether the process supports route options.
         let process: ReceivedSockets = lifecycle::ask(stream, &Message::QuerySockets).await?;
         is_complete = process.knows_options == Some(true);
     }
     if !is_complete {
         for route in table.routes.iter_mut().filter(|route| is_protected(route)) {
-            // An empty list of logins makes the process refuse every request for the route.
+            // Require a login but accept none, so that every request is refused. Do not redirect
+            // either.
             route.logins = Some(SecretValue::new(Vec::new()));
             route.redirect = None;
         }

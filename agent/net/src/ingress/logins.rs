@@ -55,7 +55,10 @@ impl Logins {
     ///
     /// A browser normally sends `user:password` in the `Authorization` header. But the application
     /// may put its own bearer token there. Only in that case is the `cookie` from an earlier login
-    /// checked instead. `valid_logins` lists the accepted logins, one per line.
+    /// checked instead.
+    ///
+    /// `valid_logins` lists the accepted logins, one per line. A line's password is either plain
+    /// text or a password hash, which is slow to verify.
     pub(super) async fn check(
         &self,
         address: IpAddr,
@@ -71,7 +74,8 @@ impl Logins {
         };
         let source = SourceNetwork::of(address);
 
-        // Hashing is slow, so it is needed only for a login that is not in the cache.
+        // Logins that have matched a password hash are cached. Run the slow verification only if
+        // some lines are hashed and this login is not cached yet.
         let has_hashes = || hashed_lines(valid_logins).next().is_some();
         let is_cached = || self.is_cached(&proof, valid_logins);
         let login_to_hash = match authorization.and_then(decode_basic_credentials) {
@@ -88,7 +92,7 @@ impl Logins {
             return LoginVerdict::TooManyTries;
         }
 
-        // Check the cache again: another request may have verified this login while we waited.
+        // Verify the login and cache it, unless another request has done so while we waited.
         if let Some(login_to_hash) = login_to_hash
             && !is_cached()
             && let Some(line) = find_matching_hash(hashed_lines(valid_logins), &login_to_hash).await
@@ -98,6 +102,7 @@ impl Logins {
             verified.push_front((proof.clone(), line.to_vec()));
         }
 
+        // A login that matches a hashed line is in the cache by now.
         if matches_plaintext_login(host, &proof, valid_logins) || is_cached() {
             return LoginVerdict::Accepted { proof: URL_SAFE_NO_PAD.encode(proof) };
         }

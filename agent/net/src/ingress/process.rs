@@ -35,9 +35,9 @@ pub fn drop_privileges() -> io::Result<()> {
 /// Runs the HTTP proxy until the node no longer serves any public host names, or until a newer
 /// proxy process has taken over in an upgrade.
 ///
-/// The argument is what this process inherits at its start. `listener` is the Unix socket on which
-/// Disco's daemon configures it, and `program` is the SHA-256 of its executable. `permit` is an
-/// open file in the node's data directory: deleting that file makes the process exit.
+/// `listener` is the Unix socket on which Disco's daemon configures this process. `program` is the
+/// SHA-256 of this executable, by which the daemon detects an outdated process. `permit` is an open
+/// file in the node's data directory, and acts as a kill switch.
 ///
 /// # Errors
 /// The socket fails.
@@ -51,9 +51,11 @@ pub fn run(ProcessLifeline { listener, permit, program }: ProcessLifeline) -> io
         log::warn!("`discod ingress` runs without a seccomp filter: {error}");
     }
 
+    // `holds` returns false once the file has been deleted.
     let may_keep_running = move || permit.holds();
     let housekeeping =
         housekeep_until_unneeded(shared.clone(), control, watchdog, may_keep_running);
+    // Run the event loop, and with it all spawned tasks, until `housekeeping` returns.
     events::run(shared.executor.run(shared.executor.spawn(housekeeping)))
 }
 

@@ -98,10 +98,13 @@ struct RoutedRequest<'a> {
 impl ConnectionContext {
     /// Routes one request, and sends the visitor either a task's response or an error.
     pub(super) async fn answer(&self, mut request: RequestHead, visitor: &mut Responder) {
+        // Find the route for the request's host and path. Without one, send the error reply and
+        // stop.
         let route_match =
             RouteMatch::find(&self.shared.routing_table.current(), &self.peer, &request);
         let mut routed_request = match route_match {
             Ok(routed) => {
+                // Start this request's entry in the request log.
                 let record = self.shared.requests.begin(
                     routed.route.clone(),
                     routed.visitor_address,
@@ -127,6 +130,9 @@ impl ConnectionContext {
         let may_compress = routed_request.route_match.options().compress
             && request.method != Method::HEAD
             && gzip::is_accepted(&request.fields);
+        // Reserve capacity, authenticate the visitor, and send the request to a task. On success,
+        // this yields the head of the task's response, and the still open exchange with the task
+        // (`call`).
         let result = routed_request.begin(&mut request).await;
         drop(request);
         routed_request.visitor.keep_alive &= !self.should_close();

@@ -1,4 +1,5 @@
-//! What all connections of the process `discod ingress` share.
+//! The state that all connections of `discod ingress` share. That process is the HTTP reverse proxy
+//! for visitors, the clients outside the cluster.
 
 use super::{
     capacity::{CapacityPermit, IngressCapacity, ResourceCost},
@@ -51,8 +52,8 @@ impl IngressState {
         let node_memory_bytes = share::memory_bytes() as usize;
         let max_open_files = share::open_files_limit() as usize;
         let capacity = IngressCapacity::new(node_memory_bytes, max_open_files);
-        // Set the process-wide memory budget for I/O buffers. Above it, connections read only small
-        // pieces at a time.
+        // `extra_bytes` is the memory that is set aside for large I/O buffers. Once the process has
+        // used it up, connections read only small pieces at a time.
         buffer::set_allowance(capacity.extra_bytes());
         let upstreams = UpstreamPool::default();
         let logins = Logins::default();
@@ -67,8 +68,10 @@ impl IngressState {
             executor,
             connections: Cell::new(0),
             https_port: Cell::new(0),
+            // Set when a newer process has taken over the listening sockets in an upgrade.
             is_retired: Cell::new(false),
             capacity,
+            // Wakes the code that waits for the next visitor.
             visitor_waker: Cell::new(None),
         })
     }

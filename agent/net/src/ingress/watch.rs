@@ -1,5 +1,5 @@
-//! Runs in the daemon, and notices when `discod ingress` refuses visitors, has crashed, or finds a
-//! failing site.
+//! Runs in the daemon, and watches the HTTP reverse proxy `discod ingress`. Notices when that
+//! process crashes, refuses clients, or finds a failing site (one that fails nearly all requests).
 
 use super::messages::Message;
 use crate::lifecycle::ProcessSetup;
@@ -57,8 +57,8 @@ impl IngressWatch {
 
     /// Reports the ingress's problems whenever they change. Never returns.
     ///
-    /// `report` gets a list with any recent crash, and any exhausted resource (such as memory)
-    /// because of which clients are refused. `report_sites` gets the failing sites.
+    /// `report` is told whether the process has crashed recently, and which limits (such as memory)
+    /// currently make it refuse clients. `report_sites` gets the failing sites.
     pub(super) async fn run(
         &self,
         setup: &ProcessSetup,
@@ -77,6 +77,7 @@ impl IngressWatch {
             }
         };
 
+        // `self.restarts` is a channel that gets a message when the process had to be restarted.
         let (_, restart_events) = &self.restarts;
         let restarts = async {
             while restart_events.recv().await.is_ok() {
@@ -88,6 +89,8 @@ impl IngressWatch {
             }
         };
 
+        // The process itself sends updates with the limits that it has reached and the failing
+        // sites.
         let mut reported_sites = Vec::new();
         let loads = self.subscribe_to_load(
             setup,

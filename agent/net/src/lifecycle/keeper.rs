@@ -170,11 +170,13 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
     /// Connects to the process, starting it if needed, and sends it each new table. Returns when
     /// the process closes the connection, or is no longer the current process.
     ///
-    /// An unneeded process gets the empty table too, because an earlier daemon may have started it.
+    /// If the table is empty, no process is started. But one may still be running from an earlier
+    /// daemon, and is then sent the empty table like any other.
     async fn connect_and_send_tables(&self, changes: &Receiver<()>) -> io::Result<()> {
         let stream = self.connect_or_start().await?;
 
         loop {
+            // Discard a pending notification, because the next step reads the newest table anyway.
             let _ = changes.try_recv();
             // Until this daemon has a table, the process keeps the table that it has.
             let Some(table) = self.table() else { return Ok(()) };
@@ -184,7 +186,8 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
             let retry_after = self.role.configure(&self.setup, &table, &stream).await?;
             drop(table);
 
-            // Wait for a new table, a disconnect, or the time to retry.
+            // Wait for a new table, a disconnect, or the time to retry. Each of these three futures
+            // yields `true` to send the table again, or `false` to return.
             let change = async { changes.recv().await.is_ok() };
 
             // The process sends nothing at this point, so the read returns only when the connection

@@ -49,16 +49,18 @@ impl ProcessSetup {
         resident::connect(&self.files(role).current()).await
     }
 
-    /// Starts a `proxy` process: `discod links` or `discod ingress`. `role` says whether it becomes
-    /// the current process, or a successor that will replace the current one.
+    /// Starts one of the two proxy processes. `proxy` says which: `discod links` or `discod
+    /// ingress`. `role` says whether it serves at once, or starts beside a running process to
+    /// replace it.
     ///
-    /// Under a service manager, the runner starts it, so that it survives a restart of the daemon.
+    /// Under systemd, the runner is asked to start it, so that it survives a restart of the daemon.
     pub(crate) async fn start(&self, proxy: ResidentProcess, role: ProcessRole) -> io::Result<()> {
         if self.is_under_systemd {
             let text = |path: &Path| path.to_string_lossy().into_owned();
             let folder = text(&self.folder);
             let runner = text(&self.runner);
-            // `LinkRequest` has the requests to the runner that concern either proxy.
+            // Despite its name, `LinkRequest` covers both proxies. A plain `Begin` starts `discod
+            // links`. The field `role` of `BeginSuccessor` names the proxy.
             let request = match (role, proxy) {
                 (ProcessRole::Successor, _) => {
                     LinkRequest::BeginSuccessor { role: proxy, folder, runner }

@@ -61,13 +61,12 @@ impl ConnectionSlots {
     }
 
     /// Takes one of the proxy's limited connection slots for a connection from `service` to
-    /// `target`. Such a pair of services is a link, and may use at most seven eighths of the slots
-    /// that other links leave free.
+    /// `target`. Such a pair of services is called a link.
     ///
-    /// `service` is empty for a client outside the cluster, and both names are empty for a
-    /// connection that this node only relays between two other nodes.
-    /// Together these outsiders get at most half of the slots, so that they cannot block the
-    /// connections between services.
+    /// Two kinds of connection have no calling service, so `service` is empty: those from clients
+    /// outside the cluster, and those that this node only relays between two other nodes (`target`
+    /// is then empty too). Together these outsiders get at most half of the slots, so that they
+    /// cannot block the connections between services.
     ///
     /// # Errors
     /// `QuotaExceeded`: a limit is reached.
@@ -83,15 +82,18 @@ impl ConnectionSlots {
         if is_outsider {
             free = free.min(self.max / 2 - self.taken_by_outsiders.get());
         }
+        // No link may take all slots: refuse it once it holds seven times as many as are still
+        // free.
         if !is_within_share(link_count, free) {
-            // If slots remain, the link has used up its share. A relayed connection belongs to no
-            // link, so it is always reported as reaching the node's limit.
+            // Work out which limit to report. If slots remain, it is this link's limit. Otherwise,
+            // and for relayed connections, it is the node's limit, for which `full_link` is `None`.
             let is_relayed = target.is_empty();
             let (full_link, max, scope) = if free > 0 && !is_relayed {
                 (Some(link), link_count, " for this link")
             } else {
                 (None, self.max, "")
             };
+            // Remember the limit and the time, so that the daemon can be told about it.
             self.reached.borrow_mut().insert(full_link, (max, Instant::now()));
             return Err(io::Error::new(
                 io::ErrorKind::QuotaExceeded,

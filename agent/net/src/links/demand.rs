@@ -76,8 +76,10 @@ impl DemandTracker {
     }
 
     /// Applies a new configuration, in which `sleepers` are the local tasks that can scale to zero.
-    /// Starts tracking the new tasks, and forgets the removed ones. If a task had no idle timeout
-    /// before, its idle time starts counting now.
+    /// Starts tracking the new tasks, and forgets the removed ones.
+    ///
+    /// A task's idle timeout (`after_ms`) is `None` while the task must stay awake. Its idle time
+    /// starts counting when it gets a timeout.
     pub(super) fn handle_table(
         &mut self,
         sleepers: &BTreeMap<TaskNumber, SleepableTask>,
@@ -86,11 +88,13 @@ impl DemandTracker {
         self.usage_by_task.retain(|task, _| sleepers.contains_key(task));
         for (task, sleeper) in sleepers {
             let new_usage = TaskUsage {
+                // How many connections and other activities are using the task now.
                 uses: 0,
                 idle_timeout: None,
                 last_request: now,
                 last_maintenance: now,
                 reported_state: None,
+                // The number of the last message that asked the daemon to stop the task.
                 listed_idle_in_demand: None,
             };
             let usage = self.usage_by_task.entry(*task).or_insert(new_usage);
@@ -104,12 +108,15 @@ impl DemandTracker {
     /// Records the sleep state that the daemon reports for each task, and since when the task has
     /// been in that state.
     pub(super) fn handle_status(&mut self, status: &SleepStatus, now: Instant) {
+        // This process sends the daemon numbered requests (demands) to stop and wake tasks. The
+        // status names the newest one that the daemon has acted on.
         let answered_demand = status.handled_demand;
-        // The daemon may still be answering a previous proxy process, whose numbers were higher.
+        // A number that this process has not sent yet is left over from the previous proxy process.
         let answers_this_process = answered_demand <= self.last_demand.number;
         for (task, usage) in &mut self.usage_by_task {
-            // After demand 5 has listed a task as idle, the daemon may be stopping the task. So its
-            // reported state is reliable only once the daemon has answered demand 6.
+            // Suppose demand 5 was the last to list the task as idle. While the daemon acts on
+            // demand 5, it may stop the task at any moment. That risk ends when it has acted on
+            // demand 6.
             if answers_this_process
                 && let Some(idle_demand) = usage.listed_idle_in_demand
                 && answered_demand > idle_demand

@@ -46,8 +46,8 @@ pub enum KernelEnd {
 /// to `peer`. The "writer" is the node that has the volume in use, and the "mirror" receives the
 /// writes.
 ///
-/// `folder` is the daemon's data dir. `ready` is called when the other side may proceed: on the
-/// mirror once it listens, and on the writer once both carriers are open.
+/// `folder` is the daemon's data dir. `ready` is called when the tunnel is set up: on the mirror
+/// once it listens, and on the writer once both carriers are open.
 ///
 /// # Errors
 /// The connection could not be established, or is broken.
@@ -60,9 +60,10 @@ pub async fn run(
 ) -> io::Result<()> {
     let keys = Keys::new(folder);
 
-    // DRBD needs two connections. `KernelEnd::Accepts` means that this is the writer: the tunnel
-    // accepts connections from the local kernel, and so dials the peer.
+    // DRBD needs two connections, so get two carriers. The writer opens them, and the mirror
+    // accepts them.
     let (first, second) = if let KernelEnd::Accepts(_) = kernel {
+        // This is the writer. (There, the kernel connects to the tunnel, which "accepts".)
         let carriers = (
             connect_to_peer(&keys, number, peer).await?,
             connect_to_peer(&keys, number, peer).await?,

@@ -203,15 +203,16 @@ fn answer_or_forward(shared: &LinksState, from: IpAddr, question: &[u8], is_udp:
 /// A client whose networks are all `internal`, as in Docker, has no access to the outside. It may
 /// use only DNS servers that run inside the cluster.
 fn upstream_servers(shared: &LinksState, client: Option<&DnsClient>) -> Vec<UpstreamServer> {
-    // A DNS server that runs in the cluster is a service with a fixed (static) IP address.
+    // `chosen_servers` are the servers that the client's service has configured. `in_cluster` are
+    // those that are themselves services of the cluster, with a static IP address.
     let in_cluster = client.map(DnsClient::fixed_name_servers).unwrap_or_default();
     let chosen_servers = client.map_or(&[][..], |client| &client.service_entry.name_servers);
     let may_ask_outside = client.is_none_or(|client| !client.service_entry.is_internal);
     let mut servers = Vec::new();
     for address in shared.resolver.servers(chosen_servers) {
         if in_cluster.contains(&address.ip()) {
-            // A static address is valid only in the task's own network, so send the query from
-            // there.
+            // A static address is valid only inside the client's container network. `from_task`
+            // makes the query go out on behalf of the client's container.
             servers
                 .push(UpstreamServer { address, from_task: client.map(|it| it.task_address.task) });
         } else if may_ask_outside {

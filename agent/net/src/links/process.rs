@@ -42,9 +42,9 @@ const FIRST_TABLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// daemon's data directory. `runner` is the socket of the runner, the process that starts
 /// containers.
 ///
-/// The first argument is what this process inherits at its start. `listener` is the socket to which
-/// the daemon connects, and `program` is the SHA-256 of this executable. `permit` is an open file
-/// in the data directory: deleting that file makes the process exit.
+/// `listener` is the socket to which the daemon connects. `program` is the SHA-256 of this
+/// executable, by which the daemon detects an outdated process. `permit` is an open file in the
+/// data directory, and acts as a kill switch: `permit.holds()` turns false when it is deleted.
 ///
 /// # Errors
 /// The socket fails.
@@ -62,6 +62,7 @@ pub fn run(
         shared.executor.spawn(accept(shared.clone(), program.into(), Async::new(listener)?));
     // Keep the "switch" configured, the network namespace that routes the containers' packets.
     let switching = shared.executor.spawn(switch_client::run(shared.clone()));
+    // The watchdog kills this process if its thread hangs, and so stops resetting the timer.
     let watchdog = shared.executor.spawn(disco_os::syscall::Watchdog::keep_fed());
 
     // With async-io's `block_on`, this thread waits for events itself. With any other, a second

@@ -43,7 +43,8 @@ pub(super) async fn serve(shared: &Rc<LinksState>, stream: &Async<UnixStream>) -
 async fn send_demands(shared: &Rc<LinksState>, mut stream: &Async<UnixStream>) -> io::Result<()> {
     let (notifier, notifications) = async_channel::bounded(1);
     let mut last_sent_version = None;
-    // The background jobs that each keep one dependency of a local task awake.
+    // The background jobs that each keep one dependency of a local task awake. A job's key starts
+    // with that local task.
     let mut keep_awake_jobs = BTreeMap::new();
     let tracker = &shared.sleepers.demand_tracker;
 
@@ -54,7 +55,8 @@ async fn send_demands(shared: &Rc<LinksState>, mut stream: &Async<UnixStream>) -
     while !shared.settings().table.sleepable_tasks.is_empty() && !notifications.is_closed() {
         keep_dependencies_awake(shared, &mut keep_awake_jobs);
 
-        // A task should start only after one attempt to wake each of its dependencies.
+        // Wake a task's dependencies first, such as its database, so that they are up when it
+        // starts. A failed attempt counts too: a site without its cache is better than no site.
         let is_prepared = |task| {
             let mut jobs_of_task =
                 keep_awake_jobs.iter().filter(|((dependent, ..), _)| *dependent == task);

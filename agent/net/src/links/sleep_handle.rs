@@ -38,9 +38,11 @@ impl SleepHandle {
 }
 
 impl Links {
-    /// Starts the daemon's scale-to-zero exchange with `discod links`. The returned handle sends
-    /// the tasks' sleep states, and `report` is called with each demand, which lists the tasks to
-    /// stop and to wake. Reconnects as needed until the handle is dropped.
+    /// Starts the daemon's scale-to-zero exchange with `discod links`, and reconnects as needed
+    /// until the returned handle is dropped.
+    ///
+    /// The daemon sends the tasks' sleep states through the handle. `report` is called with each
+    /// `WakeDemand` of the proxy, which lists both the tasks to wake and the idle tasks to stop.
     pub fn talk_about_sleep(
         &self,
         report: impl Fn(WakeDemand) + Send + Sync + 'static,
@@ -62,8 +64,9 @@ impl Links {
                 let _ =
                     exchange_sleep_messages(&setup, &mut status, &status_receiver, on_demand).await;
                 if got_demand {
-                    // Report empty lists, so that the daemon stops no more tasks. The next proxy
-                    // process will not know which tasks this one has reported as idle.
+                    // The connection has ended, so withdraw the last demand. Otherwise the daemon
+                    // might stop a task as idle while the next proxy process is sending it
+                    // connections.
                     report(WakeDemand::default());
                 }
 

@@ -98,18 +98,20 @@ impl SleepableTasks {
 
 impl AwakeGuard {
     /// Waits until the task is awake, and returns the time at which it woke. If the daemon reports
-    /// the task's open ports, also waits up to `WAKE_TIMEOUT` for `port` to open.
+    /// the task's open ports, also waits for `port` to open, unless the task has been awake for
+    /// `WAKE_TIMEOUT`. There is no timer here: the state is checked again at each report.
     ///
     /// # Errors
     /// The task is down, or no longer scales to zero.
     pub(super) async fn until_awake(&self, port: Option<u16>) -> io::Result<Instant> {
         loop {
+            // The state that the daemon last reported, and since when the task has been in it.
             let state = self.sleepers.demand_tracker.borrow().state_of(self.task).cloned();
             let is_closed =
                 |open_ports: &Vec<u16>| port.is_some_and(|port| !open_ports.contains(&port));
             match state {
-                // Keep waiting for the port. A rootless container's port forwarder would accept a
-                // connection to a closed port, and then break it.
+                // The task runs, but its port is not open yet, so keep waiting. A rootless
+                // container's port forwarder would accept the connection, and then break it.
                 Some((SleepState::Awake { listening: Some(open_ports), .. }, since))
                     if is_closed(&open_ports) && since.elapsed() < WAKE_TIMEOUT => {}
                 Some((SleepState::Awake { .. }, since)) => return Ok(since),

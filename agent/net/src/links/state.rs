@@ -83,9 +83,9 @@ pub(super) struct LinksState {
 }
 
 impl LinksState {
-    /// Creates the state. `setting` contains the first table, `folder` has the node's TLS keys, and
-    /// `runner` is the socket of the process that starts tasks. `changed` is notified whenever the
-    /// listeners may have to change.
+    /// Creates the state. `setting` is the initial configuration, `folder` has the node's TLS keys,
+    /// and `runner` is the socket of the process that starts tasks. `changed` is notified whenever
+    /// the listeners may have to change.
     pub(super) fn new(
         setting: LinksSettings,
         folder: &Path,
@@ -103,6 +103,7 @@ impl LinksState {
             hand_over: ProcessHandOver::default(),
             executor: LocalExecutor::new(),
             statistics: RefCell::default(),
+            // The public ports that are open.
             published: RefCell::default(),
             published_ipv6: RefCell::default(),
             ports_in_use: RefCell::default(),
@@ -112,13 +113,15 @@ impl LinksState {
             // The local tasks that are stopped while idle.
             sleepers: SleepableTasks::new(),
             port_failures: RefCell::default(),
+            // Wakes the job that tells the daemon which connection limits are reached.
             limits_notifier: RefCell::default(),
             dns_responder: RefCell::default(),
             resolver: Resolver::default(),
             round_robin_counter: Cell::new(0),
             idle_carriers: RefCell::default(),
             deprioritized_nodes: RefCell::default(),
-            // When each node behind NAT last opened a carrier for this node to use.
+            // A node behind NAT cannot be dialed, so it opens ("offers") carriers to this node in
+            // advance. This is the time of each such node's latest offer.
             last_offers: RefCell::default(),
         }
     }
@@ -129,14 +132,15 @@ impl LinksState {
         let _ = self.changed.try_send(());
     }
 
-    /// Installs a new table from the daemon, and wakes the loops that apply it.
+    /// Installs a new configuration from the daemon, whose main part is `setting.table`. Then wakes
+    /// the two background jobs that update the listening sockets and the container network.
     pub(super) fn apply_settings(&self, setting: LinksSettings) {
         if setting.table.is_empty() {
-            // An empty table means that this process is no longer needed or is being replaced.
-            // Close the idle carriers, so that the nodes that opened them connect to the new
-            // process.
+            // An empty table means that this process is no longer needed or is being replaced. Drop
+            // the idle carriers, which closes them, so that the nodes that opened them connect to
+            // the new process.
             self.idle_carriers.take();
-            // Stop reporting to the daemon which connection limits are reached.
+            // Dropping this sender ends the job that reports connection limits to the daemon.
             self.limits_notifier.take();
         }
 

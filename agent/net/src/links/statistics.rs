@@ -107,15 +107,17 @@ impl ProxyStatistics {
     ///
     /// A connection travels in one of two ways. Either this process proxies it and counts it in
     /// `self`, or the kernel routes its packets and counts it in `traffic`. Routed packets reach
-    /// other nodes through tunnels, and `failure_of` returns the error of a node's tunnel if it
-    /// cannot be opened.
+    /// other nodes through tunnels, and `failure_of` returns the error of a node's tunnel ("lane")
+    /// if it cannot be opened.
     pub(super) fn list(
         &self,
         setting: &LinksSettings,
         traffic: &[ConnectionCounts],
         failure_of: impl Fn(NodeId) -> Option<LaneError>,
     ) -> Vec<LinkStatistics> {
+        // `setting` is the proxy's configuration: this node's id, and the table of links.
         let table = &setting.table;
+        // Work on a copy of the counters, a map whose keys are `(calling service, target)`.
         let mut combined = ProxyStatistics(self.0.clone());
         combined.add_declared_links(setting);
         if let Some(network) = &table.network {
@@ -218,8 +220,8 @@ impl Counts {
             let reason = format!("no task of {target} accepted the connection on port {port}");
             self.note_failure(&reason, refused_at);
         }
-        // A link whose proxied connections work is not failing. Any other link is failing for as
-        // long as the kernel has seen its routed connections refused.
+        // If the proxied connections work, the link is not failing. Otherwise the kernel's counters
+        // alone decide: the link has been failing since its routed connections began to be refused.
         let proxied_connections_work = self.opened > 0 && self.failing_since.is_none();
         self.failing_since = if proxied_connections_work {
             None

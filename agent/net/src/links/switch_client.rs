@@ -61,12 +61,12 @@ pub(super) async fn run(shared: Rc<LinksState>) {
     let switch = &shared.switch;
     let mut client = Client {
         shared: shared.clone(),
-        // No background jobs accept connections on the switch's sockets yet.
+        // Will hold the background jobs that serve the switch's sockets.
         serving: Vec::new(),
-        // A job that takes over new connections from the old process during an upgrade.
+        // Will hold the job that takes over new connections from the old process in an upgrade.
         diverting: None,
         retry_delay: None,
-        // The other nodes' host names, and the job that resolves them.
+        // Will hold the other nodes' host names, and the job that resolves them.
         hosts: None,
     };
 
@@ -89,7 +89,8 @@ pub(super) async fn run(shared: Rc<LinksState>) {
 
         // Route by the newest table even while the runner is unreachable.
         routing::apply_table(&shared, shared.settings());
-        // Record whether configuring has been tried, which happens only with a container network.
+        // The process's main loop keeps retrying while the table has a container network and
+        // `is_settled` is false. An attempt settles the switch even if it has failed.
         switch.is_settled.set(own_address(&shared).is_some());
     }
 }
@@ -176,7 +177,7 @@ impl Client {
     ) -> io::Result<()> {
         let shared = &self.shared;
         // The runner sends them in this order: the two DNS sockets, the TCP proxy's listener, the
-        // kernel's file with the number of tracked connections, and the TUN device.
+        // open `/proc` file that counts conntrack entries, and the TUN device.
         let next = || descriptor::receive(stream);
         let udp = Async::new(next().await?.into())?;
         let tcp = Async::new(next().await?.into())?;
@@ -191,7 +192,8 @@ impl Client {
             shared.executor.spawn(name_server::serve_tcp(shared.clone(), tcp)),
             shared.executor.spawn(accept_proxied(shared.clone(), proxy)),
         ];
-        // Forward the packets that arrive at the TUN device to the other nodes.
+        // `send_all` reads the containers' packets from the TUN device, and sends them to other
+        // nodes.
         if let Some(tun) = &tun {
             self.serving
                 .push(shared.executor.spawn(routing::send_all(shared.clone(), tun.clone())));
@@ -203,7 +205,8 @@ impl Client {
         // switch.
         shared.switch.sockets.take();
 
-        // If this process has just replaced another, take new connections away from the old one.
+        // In an upgrade, the old process still accepts from the same proxy listener. Briefly open a
+        // second listener on that port, which gets all new connections. `diverting` holds its job.
         if shared.hand_over.is_taking_over() && self.diverting.is_none() {
             match divert_proxied(shared, proxy_address).await {
                 Ok(diverting) => self.diverting = Some(diverting),
@@ -232,7 +235,8 @@ impl Client {
     ) -> io::Result<()> {
         let shared = self.shared.clone();
 
-        // Remember only a digest of the applied configuration, which is as large as the table.
+        // A configuration can be large, so remember only the hash of the one that the runner
+        // accepted.
         let switch = &shared.switch;
         let mut applied_digest = None::<Digest>;
 
@@ -252,6 +256,8 @@ impl Client {
                     stream.write_all(&configuration).await?;
                     frame::receive(&mut stream).await
                 };
+                // `await_runner` waits for the answer, and keeps packet routing up to date
+                // meanwhile.
                 if let LinkAnswer::Refused(reason) =
                     await_runner(&shared, answer).await?.ok_or(ErrorKind::UnexpectedEof)?
                 {
@@ -267,8 +273,8 @@ impl Client {
             }
             drop(configuration);
 
-            // Even after a refusal, route packets between nodes by the new table, and record that
-            // configuring has been tried.
+            // Even after a refusal, route packets between nodes by the new table. `is_settled`
+            // tells the process's main loop that setting up the switch is no longer pending.
             routing::apply_table(&shared, setting);
             switch.is_settled.set(true);
 
@@ -334,10 +340,11 @@ async fn look_up_nodes(shared: Rc<LinksState>, hosts: Vec<String>) {
 /// shutdown. So this opens a second listener on the same port, which the old process lacks.
 ///
 /// # Errors
-/// Only root and the owner of the switch may open the proxy's port.
+/// The listener cannot be opened. Only root and the user who created the switch may use this port.
 async fn divert_proxied(shared: &Rc<LinksState>, address: SocketAddr) -> io::Result<Task<()>> {
-    // Like the shared listener, the new listener must have no `SO_MARK`. The runner omits that mark
-    // only on the sockets that are meant for clients outside the cluster (visitors).
+    // Ask the runner for a socket without `SO_MARK`, to match the shared listener. The flag
+    // `for_visitors` is used only for that effect; it normally requests a socket for outside
+    // clients.
     let for_visitors = true;
     let socket = shared.switch.socket(&shared.runner, for_visitors).await?;
     sockopt::set_socket_reuseaddr(&socket, true)?;

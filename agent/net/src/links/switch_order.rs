@@ -78,9 +78,9 @@ fn proxied_ports(setting: &LinksSettings, name: &str) -> Vec<u16> {
     Vec::from_iter(ports)
 }
 
-/// Returns the rule by which the kernel forwards a public port that is bound at `address`. Returns
-/// `None` if the kernel cannot forward it, which it does only for IPv4, and only to services that
-/// are not proxied.
+/// Returns the kernel's forwarding rule for a public port that is bound at `address`. Returns
+/// `None` if the kernel cannot forward the port: the address is IPv6 only, or the target service's
+/// connections must go through the proxy.
 fn forwarded_port(
     table: &NetworkTable,
     port: &PublishedPort,
@@ -95,6 +95,7 @@ fn forwarded_port(
         IpAddr::V6(address) if address.is_unspecified() => Ipv4Address(0),
         IpAddr::V6(_) => return None,
     };
+    // Forward from the node's `at:public` to `port` of the service `target`.
     Some(ForwardedPort {
         at: address,
         public: ServicePort { number: port.public, udp: port.udp },

@@ -234,8 +234,11 @@ fn fake_service_on(node: NodeId) -> LinkDestination {
 }
 
 impl ResidentProcesses {
-    /// Prepares a downgrade of the daemon to the old release, if the old `discod links` is still
-    /// draining. The old daemon will look only at that process's socket. So this makes the old
+    /// Prepares a downgrade of the daemon to the old release, by undoing the upgrade of `discod
+    /// links`.
+    ///
+    /// After an upgrade, the old release's process may still be draining beside the new one. A
+    /// daemon of the old release will look only at the old process's socket. So this makes the old
     /// process serve again, and the new process drain.
     ///
     /// `log_version` is the newest Raft log format that the next daemon reads. If that daemon is
@@ -255,7 +258,8 @@ impl ResidentProcesses {
 
         // Listing the replaced processes also deletes the sockets of those that have exited.
         files.predecessors()?;
-        // The new process has a temporary socket only while the old process is still running.
+        // While the old process runs, it keeps the usual socket name, and the new process has a
+        // stand-in socket. If there is no stand-in, there is nothing to undo.
         let Some(temporary_socket) = resident::compat::stand_in(&files) else { return Ok(()) };
         let pid = super::query_process_info(ResidentProcess::Links, &temporary_socket).await?.pid;
         let new_process = resident::connect(&temporary_socket).await?;
@@ -272,15 +276,15 @@ impl ResidentProcesses {
         };
         let reactivated = with_timeout(DOWNGRADE_STEP_TIMEOUT, reactivate).await;
 
-        // The old process cannot be given sockets. It opens the public ports once the new process
-        // has closed them. An answer to any later query shows that they are closed.
+        // The old process can open the public ports only after the new process has closed them. The
+        // new process handles messages in order, so query it just to wait until it has done so.
         links::send_table(setup, &new_process, links::draining_table(&table)).await?;
         let closed = with_timeout(
             DOWNGRADE_STEP_TIMEOUT,
             ask::<Vec<links::LinkStatistics>>(&new_process, &links::Message::Statistics),
         )
         .await;
-        // Reconnect to the current process, which is now the old one.
+        // Connect the supervisor to the old process, which is the "successor" in a downgrade.
         self.links.supervisor.reconnect_to_successor();
         reactivated.and(closed.map(drop))
     }

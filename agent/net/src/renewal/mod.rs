@@ -85,9 +85,9 @@ impl ResidentProcesses {
     /// predecessors (replaced processes that still serve open connections) stop accepting new ones.
     /// Returns the old processes that remain. Call this every few seconds until the list is empty.
     ///
-    /// `daemon_program` is the SHA-256 of the daemon's binary, which the proxies should run too.
-    /// `available` is the SHA-256 of the binary that a new process would run. With `None`, nothing
-    /// is replaced now.
+    /// A proxy is outdated if its binary's SHA-256 differs from the daemon's, `daemon_program`.
+    /// `available` is the SHA-256 of the binary that a proxy started now would run. If it is
+    /// `None`, nothing is replaced now.
     pub async fn upgrade_outdated(
         &mut self,
         daemon_program: &str,
@@ -103,8 +103,9 @@ impl ResidentProcesses {
                 if let Err(error) = &retired_pid {
                     log::debug!("the predecessor at {} does not answer: {error}", socket.display());
                 }
-                // Retire a `discod links` only once, because each further table would delay its
-                // exit. An ingress is retired again and again, which keeps its routes current.
+                // `retire` also sends the process a table. An old ingress needs that on every call,
+                // to keep its routes current. But each table delays the exit of an old `discod
+                // links`, so list that process in `self.retired`, which makes `retire` skip it.
                 if role == ResidentProcess::Links
                     && retired_pid.is_ok()
                     && !self.retired.contains(&socket)
@@ -413,8 +414,11 @@ impl ResidentProcesses {
         Ok(())
     }
 
-    /// Retires the replaced `discod links` at `socket`. Call this only once per process: the
-    /// process exits only after five seconds without a new table, and each call sends it a table.
+    /// Makes the replaced `discod links` at `socket` close its ports, and exit after its last
+    /// connection.
+    ///
+    /// Call this only once per process. Each call sends the process a table, and it does not exit
+    /// until five seconds after its last table.
     async fn retire_links(
         &self,
         predecessor: &Async<UnixStream>,
@@ -433,13 +437,15 @@ impl ResidentProcesses {
         links::send_table(self.setup(), predecessor, links::draining_table(&table)).await?;
         ask::<Vec<links::LinkStatistics>>(predecessor, &links::Message::Statistics).await?;
 
-        // Reconnecting sends the successor its table again, so it now opens any ports that it
-        // lacks.
+        // The successor can now open the ports that the predecessor was occupying. Make it try: the
+        // supervisor sends it its table again on each new connection.
         self.links.supervisor.reconnect_to_successor();
 
-        // Only an old release reports no binary hash.
+        // `program` is the hash of the process's binary. It is empty if the process is from an old
+        // release.
         if process.program.is_empty() {
-            // Make other nodes replace their idle TLS connections (carriers) to the old process.
+            // Other nodes keep idle TLS connections (carriers) to the old process. Make them open
+            // new ones, which reach the successor.
             compat::use_up_carriers(self.setup(), socket, &table).await?;
         }
         Ok(())

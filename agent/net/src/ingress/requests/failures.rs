@@ -1,11 +1,8 @@
 //! Decides when a site fails nearly all its requests, and when it works again.
 //!
-//! A fixed window would be too short for a quiet site, or too slow for a busy one. So a
-//! [`FailureRun`] begins with a failed request, and is dropped as soon as enough requests succeed.
-//! A working site has no run, and its requests cost no work here.
-//!
-//! A monitor that polls one broken URL must raise no alarm. So a failure is *evidence* against the
-//! whole site only if it is on the front page, or on another path than the previous failure.
+//! A fixed time window would be too short for a quiet site, or too slow for a busy one. So counting
+//! starts at the first failed request, in a `FailureRun`, which is dropped as soon as enough
+//! requests succeed.
 
 use disco_model::base::{
     codec::fingerprint,
@@ -92,8 +89,11 @@ impl FailureRun {
     }
 
     /// Counts a failed request for `path`, and marks the site as failing once enough failures have
-    /// occurred for long enough. Only a failure on the front page, or on a different path than the
-    /// previous failure, counts as evidence, so that polling one broken URL raises no alarm.
+    /// occurred for long enough.
+    ///
+    /// A monitor that polls one broken URL must raise no alarm. So the counter `evidence`, which
+    /// triggers the alarm, skips a failure on the same path as the previous one, except on the
+    /// front page.
     pub(super) fn handle_failure(&mut self, path: &str, is_front_page: bool, now_ms: u64) {
         self.failures += 1;
         self.front_page_failures += u64::from(is_front_page);
@@ -110,17 +110,17 @@ impl FailureRun {
         // A series of good answers since the previous evidence suggests that the outage is ending.
         let is_recovering = std::mem::take(&mut self.good_answers) >= RECOVERY_ANSWERS;
 
-        // A vulnerability scanner gets 4xx for most of its paths, and may provoke a few failures,
-        // which should raise no alarm. If the front page has failed repeatedly too, the outage is
-        // real.
+        // A vulnerability scanner may provoke a few failures, but mostly gets 4xx responses
+        // (`client_errors`). Ignore that pattern, unless the front page has failed at least twice
+        // too.
         let is_only_a_scan = self.client_errors >= self.failures && self.front_page_failures < 2;
         if self.evidence >= FAILING_SITE_REQUESTS
             && now_ms >= self.began_ms + FAILING_SITE_AFTER_MS
             && !is_only_a_scan
             && !is_recovering
         {
-            // Mark the site as failing by storing its failure rate. Keep the first rate that was
-            // stored.
+            // A site counts as failing while `reported_percent` is `Some`. Keep the failure rate
+            // that was stored first.
             let percent = self.percent() as u8;
             self.reported_percent.get_or_insert(percent);
         }

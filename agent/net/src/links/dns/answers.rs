@@ -252,15 +252,19 @@ impl<'a> DnsClient<'a> {
         Some(addresses)
     }
 
-    /// Resolves the name of a service, or else of a single task of a service that the client may
-    /// call. With `network_filter`, searches that network alone. Returns `None` if nothing matches.
+    /// Resolves `name` to the addresses of a service, or else of a single task. With
+    /// `network_filter`, searches that network alone. Returns `None` if nothing matches.
+    ///
+    /// The query came from the task `self.task_address` of the service `self.service`.
     fn resolve_host(&self, name: &str, network_filter: Option<&str>) -> Option<Vec<Ipv4Address>> {
+        // A `member` is a service's entry in the table of the container network.
         if let Some(members) = self.services_named(name, network_filter) {
             return Some(
                 members.into_iter().flat_map(|member| self.service_addresses(member)).collect(),
             );
         }
 
+        // No service has this name. Look for a task, in the services that `self.service` may call.
         let mut addresses = Vec::new();
         for (service, member) in &self.table.services {
             if network_filter.is_some_and(|network| !member.networks.contains_key(network)) {
@@ -325,10 +329,10 @@ impl<'a> DnsClient<'a> {
 
     /// Returns the services that are called `name` in a network that they share with the client.
     /// The client is the service that sent the query: `self.service` is its name, and
-    /// `self.service_entry` its settings.
+    /// `self.service_entry` its settings. With `network_filter`, only that network is searched.
     ///
-    /// In each network, a service has a main name, followed by aliases. Only the first
-    /// `names_to_compare` of them count, so that the caller can try main names before aliases.
+    /// In each network, a service has a list of names: its main name, and then its aliases. So a
+    /// `names_to_compare` of 1 matches only main names, and a larger one also matches aliases.
     fn find_in_shared_networks(
         &self,
         name: &str,
@@ -385,6 +389,8 @@ impl<'a> DnsClient<'a> {
     /// Returns the name for a reverse lookup. A task may learn the names of the services that it
     /// may call, and of those that may call it.
     fn name_of(&self, address: Ipv4Address) -> Option<&'a str> {
+        // Each service owns some blocks (ranges) of addresses. Find the service whose blocks
+        // contain `address`. `member` is its entry in the table.
         let (service, member) = self
             .table
             .services

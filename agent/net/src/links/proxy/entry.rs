@@ -158,9 +158,9 @@ fn reset(caller: &Async<TcpStream>) {
     let _ = sockopt::set_socket_linger(caller, Some(Duration::ZERO));
 }
 
-/// Connects the `caller`, a client of the service named `service`, to `port` of a task of the
-/// service `target`. Tries the `preferred` task first. Then relays bytes until both sides have
-/// finished.
+/// Forwards a connection from the service `service` to `port` of the service `target`. `caller` is
+/// the accepted socket. Connects to a task of `target`, trying the `preferred` task first, and then
+/// relays bytes until both sides have finished.
 async fn connect(
     shared: &Rc<LinksState>,
     caller: &Async<TcpStream>,
@@ -375,8 +375,9 @@ fn failure_reason(
 
 /// Connects to a task on this node. Also returns the connection slot, if it had to take one.
 ///
-/// For the ingress (the HTTP reverse proxy), the caller normally hands the socket over. But if the
-/// task can scale to zero, this process relays the bytes, to see when the connection closes.
+/// The ingress (the HTTP reverse proxy) normally gets the connected socket and uses it directly;
+/// `request.passes_socket_to_ingress` asks for that. But if the task can scale to zero, this
+/// process must see when the connection closes, so it keeps the socket and relays the bytes.
 async fn connect_to_local_task(
     shared: &Rc<LinksState>,
     mut request: OpenRequest,
@@ -384,18 +385,18 @@ async fn connect_to_local_task(
     let is_relayed = request.passes_socket_to_ingress
         && shared.settings().table.sleepable_tasks.contains_key(&request.task);
     let mut slot = None;
-    // A relayed connection counts against this process's connection limit.
+    // Switch from passing the socket to relaying, which counts against the connection limit.
     if is_relayed {
         slot = Some(shared.connection_slots.take(OUTSIDE_CLIENT, &request.target)?);
         request.passes_socket_to_ingress = false;
     }
 
-    // `exit` is the proxy's server side, which dials the task. For a task that can scale to zero,
-    // it also returns a guard that keeps the task awake.
+    // Dial the task. If it can scale to zero, this also returns a guard that keeps it awake.
     match exit::connect(shared, &request).await? {
         (socket, Some(awake_guard)) => Ok((Upstream::SleepableSocket(socket, awake_guard), slot)),
-        // The task has just stopped using scale to zero. A plain `Upstream::Socket` would go to the
-        // ingress, which must get only sockets that were made for it. So fail instead.
+        // The task has just stopped using scale to zero. The caller would pass a plain
+        // `Upstream::Socket` to the ingress. But this socket was opened for relaying, without the
+        // restrictions that the ingress's sockets have, so fail instead.
         (_, None) if is_relayed => Err(io::Error::new(
             ErrorKind::ConnectionRefused,
             "the task changed while the connection was being opened",
@@ -416,8 +417,8 @@ async fn connect_to_remote_task<'a>(
     request: &OpenRequest,
     has_alternative: bool,
 ) -> io::Result<(Upstream, Option<ConnectionSlot<'a>>)> {
-    // `routed` is the task's IP address, if it can be reached directly. Packets get there through
-    // this node's TUN device, which tunnels them to the other node.
+    // `endpoint.routed` is the task's IP address, if it can be reached directly. That needs a TUN
+    // device in the containers' network namespace (`switch`), to tunnel packets to the other node.
     if let Some(address) = endpoint.routed
         && request.calling_service == OUTSIDE_CLIENT
         && shared.switch.has_tun()
@@ -432,8 +433,9 @@ async fn connect_to_remote_task<'a>(
         }
     }
 
-    // Relay the connection, which needs one slot of this process's connection limit. Every caller
-    // except the ingress (the HTTP reverse proxy) has taken its slot already.
+    // Relay the connection, which needs a slot of this process's connection limit. The ingress (the
+    // HTTP reverse proxy) expected to get the socket itself, so it has no slot yet. Every other
+    // caller has taken one already.
     let slot = if request.passes_socket_to_ingress {
         Some(shared.connection_slots.take(OUTSIDE_CLIENT, &request.target)?)
     } else {

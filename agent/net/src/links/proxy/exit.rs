@@ -387,14 +387,15 @@ async fn dial_in_task_network(
     }
 }
 
-/// Connects to `port` on this node, whose host name or address is `host`. This avoids 127.0.0.1 as
-/// the source address, because many databases accept connections from there without a password.
+/// Connects to `port` on this node, whose host name or address is `host`. Both ends of the
+/// connection use the address of a network interface. A connection from 127.0.0.1 would be unsafe,
+/// because many databases accept those without a password.
 async fn dial_node_port(host: &str, port: u16) -> io::Result<Async<TcpStream>> {
     let mut last_error = not_accepting();
     for address in resolve(host, port).await? {
-        // Behind NAT, the node's public address belongs to the router, whose firewall would drop
-        // the connection. In that case, `nearest_own` gives the address of the local interface that
-        // leads to the router.
+        // Choose the local address to dial. Normally that is `address` itself. But behind NAT,
+        // `address` belongs to the router, whose firewall would drop the connection. `nearest_own`
+        // then returns the address of this machine's outgoing interface.
         let Some(local_ip) = nearest_own(address.ip()) else { continue };
         match with_timeout(CONNECT_TIMEOUT, dial_from_own_address(SocketAddr::new(local_ip, port)))
             .await
@@ -440,8 +441,9 @@ async fn dial_with(
 /// containers' packets. The socket comes from the runner, the privileged process that owns that
 /// namespace.
 ///
-/// If the socket will be passed to the ingress (the HTTP reverse proxy), it is one that can reach
-/// only public ports.
+/// Two flags of `request` concern the ingress (the HTTP reverse proxy). `is_from_ingress` is set
+/// for the requests of any node's ingress. `passes_socket_to_ingress` is set if this node's ingress
+/// will get the socket itself; the socket is then restricted to public ports.
 ///
 /// # Errors
 /// The runner gives no socket, or the task does not answer.
@@ -458,8 +460,7 @@ pub(super) async fn dial_in_switch(
         .await
         .map_err(io::Error::other)?;
 
-    // A request can also come from another node's ingress. The firewall recognizes the connections
-    // of every ingress by a special TTL.
+    // The firewall recognizes connections from an ingress by a special TTL.
     if request.is_from_ingress {
         sockopt::set_ip_ttl(&socket, INGRESS_HOPS.into())?;
     }

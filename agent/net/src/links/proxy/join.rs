@@ -24,8 +24,11 @@ use std::{
 };
 
 /// Opens a carrier (a TLS connection between two nodes' proxies) to `node`, whose daemon listens at
-/// `address`. Goes through a relay node if the table says so, and otherwise directly. `for_lane`
-/// says that the carrier will tunnel packets, for which the relay node charges no connection slot.
+/// `address`. Goes through a relay node if the daemon has configured one for `node`, and otherwise
+/// connects directly.
+///
+/// `for_lane` says that the carrier will be a "lane", a tunnel for IP packets. The relay node is
+/// told so, because it does not count lanes against its connection limit.
 ///
 /// # Errors
 /// As [`connect`].

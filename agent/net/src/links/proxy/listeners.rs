@@ -294,7 +294,7 @@ async fn accept_redirected(
 }
 
 /// Accepts connections from the calling `service` for ever, and forwards each to `port` of the
-/// service `target`. No task of `target` is preferred.
+/// service `target`.
 pub(super) async fn accept_all(
     shared: Rc<LinksState>,
     listener: Rc<Async<TcpListener>>,
@@ -303,6 +303,8 @@ pub(super) async fn accept_all(
     port: u16,
 ) {
     loop {
+        // Serve each connection in the background. The `None` below lets any task of `target` take
+        // it.
         let caller = accept_one(&listener).await;
         let state = shared.clone();
         let service = service.clone();

@@ -54,11 +54,10 @@ async fn keep_offering(shared: Rc<LinksState>, node: NodeId, address: String) {
                 // A broken carrier is normal when the other node or a task stops.
                 let serve = async move {
                     match first_message {
-                        // `node` is relaying for a third node, which now starts its own TLS session
-                        // with us.
+                        // `Join` means that a third node wants to reach us, with `node` as a relay.
+                        // The third node now starts its own TLS session inside the carrier.
                         (FrameKind::Join, _) => serve_relayed_session(&state, carrier).await,
-                        // `node` itself wants to reach our tasks. `exit` is the proxy's server
-                        // side.
+                        // `node` itself asks for a connection to one of our tasks.
                         _ => exit::serve_requests(&state, carrier, first_message).await,
                     }
                 };

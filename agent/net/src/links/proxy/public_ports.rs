@@ -1,8 +1,8 @@
-//! Opens this node's public ports for tasks on other nodes, and for IPv6 clients of all containers.
-//! The daemon sends the list of these ports as part of this process's configuration, the *table*.
+//! Opens public ports in the proxy process `discod links`. It does so in two cases: the port leads
+//! to tasks on other nodes, or a container's port must also accept IPv6 clients. The daemon lists
+//! these ports in the proxy's configuration, the *table*.
 //!
-//! If another program occupies a port, this is reported to the cluster's leader, which removes the
-//! port from the table.
+//! If another program occupies a port, the cluster's leader is told and removes it from the table.
 
 use super::listeners::{ACCEPT_RETRY_DELAY, accept_all, bind};
 use crate::{
@@ -187,8 +187,8 @@ fn record_open_failure(
     error: &io::Error,
 ) -> (String, Instant) {
     let reason = format!("cannot open the public port {}: {error}", port.public);
-    // Record this as a final failure for the clients outside the cluster, so that the statistics
-    // show their connections to the service as failing.
+    // With this flag, the statistics count a failed connection and mark the path from outside
+    // clients to the service as failing. Without it, they would only store the message.
     let is_last_attempt = true;
     shared.statistics.borrow_mut().record_failure(
         OUTSIDE_CLIENT,
@@ -209,8 +209,11 @@ async fn find_holder(shared: &LinksState, address: SocketAddr, udp: bool) -> Opt
     }
 }
 
-/// Returns whether a newer table than the one in `setting` has removed `port`. `only_ipv6` says
-/// that the port is open only for IPv6; the table lists such ports separately, in `published_6`.
+/// Returns whether the daemon has removed `port` since the caller took `setting`, its snapshot of
+/// the configuration.
+///
+/// `only_ipv6` says that the port is open only for IPv6. The table lists such ports in
+/// `published_6`, and the other ports in `all_published()`.
 fn is_withdrawn(
     shared: &LinksState,
     setting: &Rc<LinksSettings>,
@@ -238,9 +241,11 @@ fn listen_address(port: &PublishedPort, usual: IpAddr) -> Option<IpAddr> {
     }
 }
 
-/// Opens the port `port.public` at the address `at`, to forward it to `port.port` of the service
-/// `port.target`. With `only_ipv6`, the socket does not accept IPv4. Returns the async task that
-/// holds and serves the socket.
+/// Opens a public port at the address `at`, and returns the async task that holds and serves the
+/// socket. With `only_ipv6`, the socket does not accept IPv4.
+///
+/// For a service `web` with the mapping `80:8080`, `port.target` is `web`, `port.public` is 80, and
+/// `port.port` is 8080.
 async fn publish(
     shared: &Rc<LinksState>,
     port: &PublishedPort,
@@ -306,7 +311,8 @@ async fn report_datagrams(
                  nodes that have root and a TUN device",
                 port.public
             );
-            // Store only the reason. A last attempt would also count as a failed connection.
+            // Only store the message. With `true`, the statistics would also count a failed
+            // connection.
             let is_last_attempt = false;
             shared.statistics.borrow_mut().record_failure(
                 OUTSIDE_CLIENT,

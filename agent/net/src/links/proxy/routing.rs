@@ -69,6 +69,8 @@ fn retry_held_packets(shared: &Rc<LinksState>) {
             continue;
         }
         let mut lanes_to_flush = Vec::new();
+        // A packet with a sender came from another node, and is for a local container. One without
+        // is outgoing; encrypting it needs the scratch buffer that all lanes share.
         let is_handled = match packet.sender {
             Some(sender) => try_deliver(shared, sender, &packet.bytes),
             None => try_send(shared, &packet.bytes, &mut buffer(shared), &mut lanes_to_flush),
@@ -155,12 +157,14 @@ pub(in crate::links) async fn send_all(shared: Rc<LinksState>, tun: Rc<Async<Tun
 }
 
 /// Reads packets from the TUN device and sends them to other nodes, up to `BYTES_PER_YIELD`.
-/// Returns `WouldBlock` when the device is empty. `batches` is scratch space for the tunnels that
-/// have collected small packets; these are flushed before returning.
+/// Returns `WouldBlock` when the device is empty.
+///
+/// A lane collects small packets to send them together. `batches` lists the lanes that have such
+/// packets waiting, and this function flushes them before it returns.
 fn send_some(shared: &Rc<LinksState>, tun: &Tun, batches: &mut Vec<Rc<Lane>>) -> io::Result<()> {
     let mut buffer = buffer(shared);
 
-    // The first part holds one packet behind its length, and the second is for encrypting it.
+    // `plain` holds a length prefix followed by one packet. `cipher_buffer` is for encrypting it.
     let (plain, cipher_buffer) = buffer.split_at_mut(LENGTH_BYTES + PACKET_BYTES_MAX);
     let mut cost = 0;
     let mut read_result = Ok(());
@@ -181,8 +185,8 @@ fn send_some(shared: &Rc<LinksState>, tun: &Tun, batches: &mut Vec<Rc<Lane>>) ->
                     hold_for_next_table(shared, sending_peer, framed);
                 }
             }
-            // The TUN device puts a virtio header before each packet. The kernel has dropped a
-            // packet whose offload settings that header cannot express, so go on to the next one.
+            // The kernel could not hand over one packet (its offload settings do not fit in a
+            // virtio header) and has dropped it. Go on to the next one.
             Err(error) if error.kind() == ErrorKind::InvalidInput => {}
             Err(error) => read_result = Err(error),
         }
@@ -417,11 +421,13 @@ pub(in crate::links) async fn serve(
 /// Registers a new lane (packet tunnel), and moves its packets until it closes. Then removes it,
 /// and opens another if it was the last lane to its node.
 async fn run_lane(shared: &Rc<LinksState>, lane: Rc<Lane>) {
+    // `carrier` is the lane's TLS connection.
     let node = lane.carrier.node;
     let started = Instant::now();
     if peer_address(shared, node).is_none() {
         return;
     }
+    // Add the lane to those of its node. That sends any queued packets, using the shared buffer.
     shared.switch.lanes.borrow_mut().entry(node).or_default();
     update_lanes(shared, node, |lanes| lanes.add(lane.clone(), &mut buffer(shared)));
 
@@ -438,8 +444,8 @@ async fn run_lane(shared: &Rc<LinksState>, lane: Rc<Lane>) {
 
     update_lanes(shared, node, |lanes| {
         lanes.remove(&lane, &error);
-        // Delay the next attempt, so that lanes that close at once are not reopened in a tight
-        // loop.
+        // The retry delay counts from `last_failed_attempt`. Using the lane's start time delays the
+        // reopening only if the lane has closed quickly, which prevents a tight loop.
         lanes.last_failed_attempt = lanes.last_failed_attempt.max(Some(started));
     });
     reopen_missing_lanes(shared);
