@@ -219,7 +219,7 @@ impl DataDir {
             path: path.clone(),
             what: error.to_string(),
         };
-        // `Assignment` is the form in which the orders are stored.
+        // `Assignment` is the file format of the orders. "Sealed" means encrypted.
         let Assignment { index, tasks, sealed: secrets, links, ingress } =
             codec::decode(&bytes).map_err(damaged)?;
 
@@ -234,6 +234,7 @@ impl DataDir {
         let secrets =
             secrets.map(|secrets| codec::decode(&secrets)).transpose().map_err(damaged)?;
 
+        // The fields that are left empty here are not saved. The leader's next orders supply them.
         Ok(Some(NodeOrders {
             index,
             tasks,

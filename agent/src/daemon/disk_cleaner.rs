@@ -45,8 +45,11 @@ pub(super) struct DiskCleaner {
 }
 
 impl DiskCleaner {
-    /// Deletes unused images if a transfer is waiting for space, or a system disk is nearly full.
-    /// Returns whether that was the case.
+    /// Deletes unused images if disk space is needed, and returns whether it was needed.
+    ///
+    /// Space is needed if an image push, an image pull or a backup is waiting for it, or if a
+    /// system disk is nearly full (`is_short`). A system disk holds the data dir or the tasks'
+    /// files.
     pub(super) async fn clean_images(
         &self,
         data_dir_disks: &[DiskState],
@@ -58,21 +61,22 @@ impl DiskCleaner {
                 .chain(task_disks)
                 .any(|disk| disk.disk.is_system && is_short(disk));
         if is_needed {
+            // Delete the images that no task needs now.
             self.fetches.make_room().await;
         }
         is_needed
     }
 
-    /// Cleans the build cache, and decides whether the leader must also delete old versions or
-    /// backups. Call this after `clean_images`, with `data_dir_disk` measured anew. `task_disks`
-    /// are the disks that tasks use.
+    /// Cleans the build cache, and decides whether the leader must also delete backups, or the
+    /// projects' old versions (kept for rollbacks). Call this after `clean_images`, with
+    /// `data_dir_disk` measured anew. `task_disks` are the disks that tasks use.
     pub(super) async fn clean_further(
         &mut self,
         data_dir_disk: &DiskState,
         task_disks: &[DiskState],
     ) -> NextStep {
-        // List the disks that are low on space. The build cache may be on a separate disk for
-        // volumes.
+        // List the disks that are nearly full (`is_short`). Include the tasks' disks, because the
+        // build cache need not be on the data dir's disk.
         let others =
             task_disks.iter().filter(|disk| disk.device != data_dir_disk.device && is_short(disk));
         let mut low_devices: Vec<u64> = others.map(|disk| disk.device).collect();
@@ -84,8 +88,8 @@ impl DiskCleaner {
 
         let is_disk_short = match self.clean_build_cache(low_devices).await {
             CacheCleanupResult::Progress => return NextStep::MeasureAgain,
-            // A build is using the cache. Do not delete versions or backups merely because the disk
-            // is nearly full: cleaning the cache after the build may be enough.
+            // A running build is using the cache, and cleaning it afterwards may free enough. So
+            // treat the disk as not full for now, to spare the versions and backups.
             CacheCleanupResult::InUse => false,
             CacheCleanupResult::Done => is_short(data_dir_disk),
         };

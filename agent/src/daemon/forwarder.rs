@@ -59,8 +59,8 @@ fn detach_and_run(
     Arguments { program, folder, runner }: Arguments,
 ) -> io::Result<()> {
     // Take over the inherited file descriptors: the socket to which the daemon connects, and a file
-    // whose deletion tells this process to exit. `program`, the hash of this binary, is stored with
-    // them.
+    // whose deletion tells this process to exit. `program` is the hash of this binary, which the
+    // process reports so that the daemon can tell whether it is outdated.
     let inherited = ProcessLifeline::take(program)?;
     if role == ResidentProcess::Ingress {
         ingress::process::drop_privileges()?;

@@ -155,17 +155,18 @@ impl MainLoop {
     fn take_in(&mut self, input: Input) {
         self.saved.note(&input);
         match &input {
-            // The leader has sent this node its orders. (A mere redirect lists no managers.) Record
-            // the time, because a worker counts as healthy only while it keeps getting orders.
+            // The leader has answered this node's status report with instructions ("orders").
+            // Record the time, because a worker counts as healthy only while these keep coming. An
+            // answer that lists no managers only points to another node, and does not count.
             Input::ReportAnswered { leader: Some(_), managers, .. } if !managers.is_empty() => {
                 self.api.last_orders.note();
             }
-            // These tasks were started by the previous daemon. Reopen the Unix sockets through
-            // which they use the key-value store and other APIs of the daemon.
+            // These tasks were started by the previous daemon. Each may have a Unix socket for the
+            // key-value store and the daemon's other APIs (`key_sockets`), so reopen those sockets.
             Input::TasksFound { orders: tasks } => self.key_sockets.adopt(&self.api, tasks),
-            // Disconnect from the process that supervises the tasks. If the whole machine is
-            // shutting down, they will be killed, and this daemon must not mistake them for
-            // finished.
+            // The tasks are to outlive this daemon, so stop listening to the process that
+            // supervises them. If the whole machine is shutting down, they get killed, and this
+            // daemon would otherwise record them as finished.
             Input::Shutdown if self.keeps_tasks => self.runtime.leave(),
             // Parsing the cloud provider's response has used memory. Noting activity wakes the
             // background job that returns freed memory to the kernel.

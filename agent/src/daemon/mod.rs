@@ -42,9 +42,8 @@ use std::process::ExitCode;
 pub fn main(build: BuildFeatures) -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     let process = arguments.next();
-    // Keep a helper's resident memory small: unmap this binary's code, and have later page faults
-    // map it back in small blocks. That is pointless for `__container`, which execs another
-    // program.
+    // `give_back_memory` unmaps this binary's code pages, so that a helper keeps only the code that
+    // it uses in memory. That is pointless for `__container`, which execs another program.
     if process.as_ref().is_some_and(|process| process != "__container") {
         syscall::give_back_memory();
     }
@@ -53,25 +52,35 @@ pub fn main(build: BuildFeatures) -> ExitCode {
         Some(argument) if argument == "__container" => container::main(arguments.next()),
         // Writes the tasks' logs.
         Some(argument) if argument == "__mover" => writer::main(),
+        // Downloads an image.
         Some(argument) if argument == "__fetch" => drivers::images::fetch::main(),
+        // Unpacks an image layer.
         Some(argument) if argument == "__unpack" => unpack::main(arguments),
+        // Unpacks an archive into a new volume.
         Some(argument) if argument == "__fill" => fill::main(arguments),
         // Backs up or restores a volume.
         Some(argument) if argument == "__copy" => child::main(arguments),
+        // Tunnels the replication traffic of a mirrored volume.
         Some(argument) if argument == "__mirror" => mirror_tunnel::main(),
+        // Deletes expired data from a backup repository.
         Some(argument) if argument == "__prune" => drivers::copies::pruning::main(),
+        // Reads files from a backup.
         Some(argument) if argument == "__browse" => drivers::copies::browsing::main(),
+        // The long-running helpers: the supervisor of the containers, and the two proxies.
         Some(argument) if argument == "runner" => runner::main(arguments),
         Some(argument) if argument == "links" => forwarder::main(ResidentProcess::Links, arguments),
         Some(argument) if argument == "ingress" => {
             forwarder::main(ResidentProcess::Ingress, arguments)
         }
+        // Finds Docker containers that write to the same host folders as the cluster's tasks.
         Some(argument) if argument == "__neighbours" => {
             drivers::docker::neighbours::main(arguments)
         }
+        // Moves images and volumes between Docker and Disco.
         Some(argument) if argument == "__transfer" => {
             drivers::api::clients::transfer::main(arguments)
         }
+        // Connects stdin and stdout to a node's control socket.
         Some(argument) if argument == "__door" => relay::main(arguments.next()),
         _ => run::main(build),
     }

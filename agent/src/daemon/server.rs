@@ -38,8 +38,9 @@ impl Server {
         free_memory: CheckFreeMemory,
         links: Links,
     ) -> Result<Server, ListenError> {
-        // The server has separate connection limits for known and unknown callers, and raises the
-        // former with the number of nodes. These two functions tell it what it needs for that.
+        // The server needs two functions for its connection limits. `identify_caller` tells known
+        // callers from strangers, who have a separate limit. `peers` counts the nodes, because a
+        // larger cluster needs more connections.
         let shared_api = api.clone();
         let identify_caller =
             IdentifyCaller(Arc::new(move |caller| shared_api.authorizer.knows(caller)));
@@ -48,14 +49,15 @@ impl Server {
         // Traffic between services on different nodes arrives at the same port. The server hands
         // those connections to `links`, the proxy for that traffic.
         let take_link = TakeLink(Arc::new(move |connection| links.take(connection)));
-        // `ServerLimits` holds these functions as well as the numeric limits.
+        // Despite its name, `ServerLimits` holds all the server's options, including these
+        // functions.
         let limits = ServerLimits {
             free_memory,
             peers,
             identify_caller,
             take_link,
-            // A node behind NAT accepts no connections, so this node asks it to "call back". The
-            // server must recognize the resulting connections.
+            // These are call-backs as on a telephone: a node behind NAT cannot be dialed, so this
+            // node asks it to connect here. The server must recognize those connections.
             callbacks: api.peers.callbacks(),
             ..server_limits()
         };

@@ -43,6 +43,8 @@ pub(crate) async fn lost(paths: Vec<String>) -> String {
 /// Describes the paths that this process can access but an unrelated Unix user cannot, as in "read
 /// a, b, or write to c". Returns an empty string if there are none.
 fn lost_to_others(paths: &[String]) -> String {
+    // `right` and `permission` are the same access in two notations: a flag for access(2), which
+    // tests this process, and a file mode bit. `is_open` tests whether all users have that access.
     let lost = |right, permission| {
         let is_lost = |path: &&String| {
             access(path.as_str(), right).is_ok() && !is_open(Path::new(path), permission)

@@ -265,8 +265,9 @@ impl ProgramStore {
         );
         log::logger().flush();
 
-        // If this process has accepted the upgrade, it has just verified the binary. Skip a second
-        // checksum then: the node's port is closed now, and new connections wait only 2 s for it.
+        // If this very process has set up the trial, it has just verified the binary's checksum. Do
+        // not hash the file again: the node's port is closed until the new program runs, and
+        // clients wait for only 2 s.
         let has_accepted_upgrade = self.0.switches_program_after_stop.load(Ordering::Relaxed);
         let is_verified = is_trial && has_accepted_upgrade;
         let error = if is_verified || self.has_intact(&start.program) {
@@ -319,7 +320,8 @@ impl ProgramStore {
         }
 
         let info = check(&self.path(digest.as_str()))?;
-        // Finishing an upgrade lets the log use a newer format, which older binaries cannot read.
+        // `commands_known` is the newest Raft log format that a binary can read. After a finished
+        // upgrade, the log may use a format that is too new for an older binary.
         let newest_readable_format = info.commands_known;
         if newest_readable_format < log_format_version {
             let message = format!(
@@ -330,12 +332,15 @@ impl ProgramStore {
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
 
-        // A running binary that is not in `programs/` is the one that the service manager starts.
+        // If the running binary did not come from an upgrade, it is the installed one, which the
+        // service manager starts. Record its digest as such.
         let is_installed = self.running_upgrade_path().is_none();
         self.change(|record| {
             if is_installed {
                 record.installed_is(running_digest.as_str());
             }
+            // Record the trial, together with the newest log format that the running binary can
+            // read.
             record.try_next(digest.as_str(), within_s, self.0.commands_known, is_rollback);
         })?;
         // When the daemon has stopped its work, it must start the chosen binary.

@@ -566,15 +566,18 @@ impl Sources {
         Ok(config)
     }
 
-    /// Rejects the settings that exclude each other, and a token that would never be used.
+    /// Rejects the settings that exclude each other, and a join token that would never be used.
+    /// `originate` says that this node may create a new cluster.
     fn check_conflicts(&self, originate: bool) -> Result<(), ConfigError> {
         self.conflict("token", "token_file", "a node has one token")?;
+        // The setting `image` is for nodes that start from a machine image with a built-in join
+        // token.
         self.conflict("image", "token", "an image holds a token")?;
         self.conflict("image", "token_file", "an image holds a token")?;
         self.conflict("advertise", "bind_interface", "both set the address that other nodes use")?;
         if originate {
-            // With `originate`, a node tries to join an existing cluster only if it has seeds.
-            // Without seeds, it would never use the token.
+            // Such a node tries to join an existing cluster only if it has `seeds`, the addresses
+            // to ask. Without them, it would never use the token.
             let tokens = ["token", "token_file"].iter().find_map(|name| self.settings.get(name));
             if let Some(setting) = tokens
                 && !self.settings.contains_key("seeds")

@@ -21,14 +21,15 @@ const TRIM_AT_LEAST_EVERY: Duration = Duration::from_secs(60);
 pub(crate) async fn give_back(activity: Activity) {
     let mut activity_kind = ActivityKind::ClientRequest;
     loop {
-        // Wait in rounds, unmap the code after each round, and then trim the allocator. After a
-        // client's request, more requests are likely, so the rounds go on for `TRIM_AFTER`.
+        // Unmap the code `rounds` times, each after a `pause`, and then trim the allocator once.
+        // After a client's request, more requests are likely, so the trim is put off for
+        // `TRIM_AFTER`.
         let (rounds, pause) = match activity_kind {
             ActivityKind::ClientRequest => {
                 let rounds_until_trim = TRIM_AFTER.as_millis() / UNMAP_INTERVAL.as_millis();
                 (rounds_until_trim, UNMAP_INTERVAL)
             }
-            // One round, as long as code normally stays mapped.
+            // After background work, pause once, for a second (`CODE_KEPT`).
             ActivityKind::Routine => (1, syscall::CODE_KEPT),
         };
         for _ in 0..rounds {
@@ -41,6 +42,7 @@ pub(crate) async fn give_back(activity: Activity) {
         if let Err(error) = syscall::release_stack() {
             log::debug!("cannot give back the stack: {error}");
         }
+        // Sleep until the next burst of work, but trim now and then even without one.
         activity_kind = or(activity.wait(), async {
             async_io::Timer::after(TRIM_AT_LEAST_EVERY).await;
             ActivityKind::Routine

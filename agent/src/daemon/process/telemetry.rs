@@ -3,8 +3,8 @@
 //!
 //! Other machines can cause a node to write many log lines. So there are limits on the length of a
 //! line, on the rate of lines, and on the size of the log file (an instance's `discod.log`).
-//! Control characters are escaped, so that a message cannot forge another log line. The daemon
-//! never waits for the reader of stderr, or long for its disk. If either is too slow, lines are lost.
+//! Control characters are escaped, so that a message cannot forge another log line. If stderr or
+//! the disk is too slow, lines are dropped so that the daemon is not held up.
 
 use super::log_file;
 use crate::drivers::compat::log_targets;
@@ -64,6 +64,7 @@ impl LogFilter {
         if self.targets.is_empty() {
             return self.default;
         }
+        // Modules have been renamed twice, so there are two former names.
         let [older, newer] = log_targets::former(target);
         let names = [target, &newer, &older];
         let matches_prefix = |prefix: &str| {
@@ -72,6 +73,7 @@ impl LogFilter {
                 .filter_map(|name| name.strip_prefix(prefix))
                 .any(|rest| rest.is_empty() || rest.starts_with("::"))
         };
+        // The longest prefixes come first, so the first match is the best one.
         self.targets
             .iter()
             .find(|(prefix, _)| matches_prefix(prefix))
@@ -161,6 +163,8 @@ impl Log for Logger {
 
         // A poisoned lock is safe to use: no panic leaves this state half changed.
         let mut flows = self.flows.lock().unwrap_or_else(PoisonError::into_inner);
+        // Scripts and the daemon itself each have their own rate limiter (`flow`). `admit` returns
+        // `None` to drop this line, and otherwise the number of lines dropped since the last one.
         let flow = if record.target() == SCRIPT { &mut flows.script } else { &mut flows.own };
         let Some(dropped) =
             flow.admit(Instant::now().duration_since(self.started).as_millis() as u64)
@@ -186,6 +190,7 @@ impl Log for Logger {
             self.colour,
         );
 
+        // `must_check_file` says whether it is time to check the log file's size again.
         let is_accepted = if self.into_file {
             log_file::append(lines.as_bytes(), flow.must_check_file())
         } else {

@@ -336,15 +336,17 @@ pub(super) fn start_node(
     Ok(RunningNode { ended, background, history })
 }
 
-/// Returns the store if it could be `opened`. If it is damaged and the node `can_run_without` it,
-/// prints the error and returns the damage instead.
+/// Handles the result of opening the store, a manager's database of the cluster's state.
+///
+/// Returns `(Some(store), None)` on success. If the store is damaged and the node `can_run_without`
+/// it, prints the error and returns `(None, Some(damage))`.
 fn store_or_damage(
     opened: Result<Store, StoreError>,
     can_run_without: impl FnOnce() -> bool,
 ) -> Result<(Option<Store>, Option<NodeCondition>), RunError> {
     match opened {
         Ok(store) => Ok((Some(store), None)),
-        // Its tasks need no store, so the node goes on like a worker.
+        // Running containers needs no store, so the node carries on like a worker.
         Err(error) if error.is_damage() && can_run_without() => {
             let damage = NodeCondition::StoreDamaged(error.to_string());
             print_error(&error.into());
@@ -365,10 +367,13 @@ fn open_images(
     let setting = images::ImageSettings {
         folder: data_dir.file("images"),
         program: "/proc/self/exe".into(),
+        // Trust the CA certificates that are installed on this machine.
         authorities: None,
+        // Retry an unresponsive registry for the default time.
         patience: None,
         mirrors,
     };
+    // To fetch from other nodes, the store needs the cluster's state and connections to them.
     let neighbours = images::Neighbours { replica: handle.clone(), peers: peers.clone() };
     Images::open_with_peers(setting, Some(neighbours))
         .map_err(|error| RunError::System("make the folder for images", error))
@@ -388,6 +393,7 @@ fn facts_for_scripts(
         cluster: identity.cluster_name.clone(),
         commands_max: config.external_commands_max as usize,
         has_provider: config.provider.is_some(),
+        // On AWS: the API's settings, and the cluster's id (not its name).
         aws: match config.provider.clone() {
             Some(ProviderConfig::Aws { region, endpoint }) => {
                 Some((AwsConfig { region, endpoint, credentials_profile: None }, identity.cluster))
@@ -395,6 +401,8 @@ fn facts_for_scripts(
             _ => None,
         },
         images: images.clone(),
+        // Set only if all nodes are processes of one user on this machine. A check in this folder
+        // then shows whether any of them can run containers.
         local_cluster_tasks_dir: match (&config.provider, &config.runner) {
             (Some(ProviderConfig::Local { .. }), None) => Some(data_dir.file("tasks")),
             _ => None,
@@ -402,13 +410,15 @@ fn facts_for_scripts(
     }
 }
 
-/// Starts the background jobs that report the problems of the two proxy processes to the replica.
+/// Starts the background jobs that report the proxies' problems to the replica. `links` is the
+/// proxy between services, and `ingress` is the HTTP proxy for visitors (outside clients).
 fn spawn_proxy_watchers(
     links: &Links,
     ingress: &Ingress,
     handle: &ReplicaHandle,
     spawner: &Spawner,
 ) {
+    // Report the connection limits that `links` has reached.
     let replica_handle = handle.clone();
     spawner
         .0
@@ -420,6 +430,8 @@ fn spawn_proxy_watchers(
         .detach();
     let replica_handle = handle.clone();
     let sites_handle = handle.clone();
+    // Report when the ingress crashes or refuses visitors, and which sites fail nearly all
+    // requests.
     let troubles = ingress.clone().watch_troubles(
         move |list| replica_handle.report(Input::VisitorTroubles(list)),
         move |list| sites_handle.report(Input::FailingSites(list)),

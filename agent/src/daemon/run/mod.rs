@@ -108,6 +108,7 @@ enum RunError {
 }
 
 impl RunError {
+    /// Returns advice on how to fix this startup error, if there is any.
     fn hint(&self) -> Option<String> {
         match self {
             RunError::Config(error) => error.hint(),
@@ -117,6 +118,8 @@ impl RunError {
             RunError::NoCluster(_) => Some(
                 "set `originate = true`, or `seeds` and `token` (from `disco token create`)".into(),
             ),
+            // The node was about to create (`Origin`) or join a cluster, but it already has a
+            // store. So it was a member before, and has lost its identity file.
             RunError::Origin(CreateClusterError::Store(StoreError::Unexpected { .. }))
             | RunError::Join(JoinError::Store(StoreError::Unexpected { .. })) => {
                 Some(format!("put this node's identity.toml back. Or {JOIN_AGAIN}"))
@@ -128,6 +131,8 @@ impl RunError {
                 "do not use an older copy of the store: the cluster could lose writes. Instead, \
                  {JOIN_AGAIN}"
             )),
+            // One of the node's files is missing, is damaged, or does not match the others
+            // (`Mixed`).
             RunError::Files(FilesError::Missing(_) | FilesError::Damaged { .. })
             | RunError::DataDir(DataDirError::Damaged { .. })
             | RunError::Certificate(..)

@@ -23,6 +23,8 @@ use std::sync::Arc;
     clippy::disallowed_methods,
     reason = "`stay` writes only during a trial, on a helper thread"
 )]
+/// Waits for signals, and passes them to the node's decision logic through `handle`. `programs`
+/// keeps the daemon's binaries for upgrades.
 pub(super) async fn handle_signals(
     signals: Signals,
     handle: ReplicaHandle,
@@ -39,8 +41,8 @@ pub(super) async fn handle_signals(
             Ok(Signal::Stop) => {
                 is_stopping = true;
                 // An upgrade may have arranged for the daemon to execute another binary instead of
-                // exiting, so cancel that. If a new binary is on trial, this writes to disk, and
-                // needs a helper thread.
+                // exiting, so cancel that. While a new binary is still being tested (`trial`),
+                // cancelling writes to disk, and so needs a helper thread.
                 let is_upgrading = programs.record().trial.is_some();
                 if is_upgrading {
                     let programs = programs.clone();
@@ -51,9 +53,9 @@ pub(super) async fn handle_signals(
                 // Record on disk that the daemon was asked to stop.
                 boot_record::note_stop(config.data_dir.clone()).await;
                 if config.on_stop == OnStop::Leave {
-                    // This node is configured to leave the Raft group when it stops. Start a
-                    // background check for images that only this node stores. The replica delays
-                    // the shutdown while the check reports that another manager still needs one.
+                    // This node leaves the Raft group when it stops, but it may have the only copy
+                    // of a pushed image. Start a background check, which delays the shutdown while
+                    // another manager still has to copy such an image.
                     images.watch_handover();
                 }
                 handle.report(Input::Shutdown);

@@ -172,11 +172,11 @@ impl Registries<'_> {
         }
     }
 
-    /// Returns the port that a service's image exposes, if any. `previous` is `Some` if the port
-    /// was looked up before, and `Some(None)` if the image had no port then.
+    /// Returns the port that `image` declares with `EXPOSE`, if any. `image.name` must be the name
+    /// in the cluster's image store, which may include the project's name.
     ///
-    /// The name of `image` must be the one under which the cluster stores it, which may include the
-    /// project's name.
+    /// `previous` is the result of the last lookup: `None` if there was none, `Some(None)` if it
+    /// found no port, and `Some(Some(80))` if it found port 80.
     async fn port(
         &self,
         previous: Option<Option<u16>>,
@@ -249,7 +249,9 @@ pub(super) async fn resolve<'a>(
         resolver.resolve_service(service, spec).await?;
     }
 
-    // Add the volumes for the images' `VOLUME` paths, and then resolve the mounted local files.
+    // Add an anonymous volume for each `VOLUME` path of an image. Skip the `roaming` services: the
+    // project's `backups` settings let them fail over to another node, and an anonymous volume
+    // would tie them to one node. Then resolve the mounted local files.
     let specs = services.iter().map(|(name, spec)| (*name, &**spec));
     let roaming = backups
         .map(|backups| image_volumes::services_without_anonymous_volumes(specs, backups))
@@ -267,6 +269,7 @@ pub(super) async fn resolve<'a>(
         check_files_uploaded(&services)?;
     }
 
+    // `moved_names` are the image names that now resolve to another digest than before.
     let moved_tags = stateful_services_using(&services, &resolver.moved_names);
     Ok(Findings { warnings: resolver.warnings, moved_tags })
 }
@@ -330,11 +333,13 @@ impl Resolver<'_> {
         spec: &mut ServiceSpec,
     ) -> Result<(), String> {
         let lacks_port = spec.lacks_public_port();
-        // With this flag, the service is public only if its image exposes a port.
+        // With this flag, the service is public only if its image exposes a port. That is decided
+        // below, so the flag is cleared in the spec.
         let if_exposed =
             spec.public.as_mut().is_some_and(|public| mem::take(&mut public.if_exposed));
         let Some(container) = &mut spec.container else { return Ok(()) };
 
+        // If the service has both `build` and `image`, it may use the registry's image instead.
         self.prefer_published(service, &mut container.image).await;
         let name = self.registries.project.image_name(&container.image.name);
         let Some(digest) = self.choose_digest(service, &name, &container.image).await? else {
@@ -346,6 +351,8 @@ impl Resolver<'_> {
         if lacks_port {
             self.add_exposed_port(service, spec, &image, if_exposed).await?;
         }
+        // `local_volumes` is `None` if an old release deployed this script. Such a script gets no
+        // volumes for `VOLUME` paths, so that upgrading Disco changes no service.
         if self.known.local_volumes.is_some()
             && let Some(container) = &mut spec.container
             && container.image_volumes.is_none()
@@ -355,19 +362,24 @@ impl Resolver<'_> {
         Ok(())
     }
 
-    /// Replaces a built `image` by the service's published image, if it has one that can be used.
+    /// Handles a service that has both a `build` and the name of a "published" image in a registry.
+    /// If the published image can be used, puts it in `image` in place of the built one.
     async fn prefer_published(&mut self, service: &str, image: &mut Image) {
         let (registries, known) = (self.registries, self.known);
         let Some(name) = registries.scope.registry_images.get(service) else { return };
+        // Only images that Disco builds have an owning project in their name.
         let is_built = owner(&image.name).is_some();
         if !is_built {
             return;
         }
 
         let published = Image { name: name.clone(), digest: None };
+        // The deployment's first plan checks whether the image is available. Later runs repeat its
+        // choice.
         match registries.takes_published(&published, known).await {
             Ok(true) => {
-                // Switching from a build to the published image counts as a change of the image.
+                // The service ran the built image so far, and has never used the published one.
+                // Record that its image changes, just as for a tag that has moved.
                 let built = registries.project.image_name(&image.name);
                 if known.by_name.contains_key(&built) && known.last(name).is_none() {
                     self.moved_names.push(name.clone());
@@ -392,16 +404,20 @@ impl Resolver<'_> {
     ) -> Result<Option<Digest>, String> {
         let (registries, known) = (self.registries, self.known);
         let policy = registries.scope.pull_policy(name);
+        // The digest that the deployed script uses.
         let previous = if policy == Some(PullPolicy::Always) {
             None
         } else {
             known.by_name.get(name).copied()
         };
 
+        // A digest that makes a lookup unnecessary: it was chosen for another service in this run,
+        // pinned by the plan, pushed by a user, or kept because of the pull policy.
         let settled =
             self.digests_by_name.get(name).copied().or(registries.decided_digest(name, known));
         let digest = match settled {
             Some(digest) => digest,
+            // An "uploaded" image is one that `disco apply` itself builds and sends.
             None if is_uploaded(name) && registries.is_plan => return Ok(None),
             None if is_uploaded(name) => {
                 return Err(format!(
@@ -425,7 +441,8 @@ impl Resolver<'_> {
             None => self.digest_from_registry(service, name, image, previous).await?,
         };
 
-        // Note a registry's tag that now points to another image than before.
+        // Note a registry's tag that now points to another image than the one that the project last
+        // used (`known.last`). An image from `disco image push` has no registry tag.
         let is_pushed = known.pushed.contains_key(&full_name(name));
         if !is_pushed
             && previous != Some(digest)
@@ -447,6 +464,7 @@ impl Resolver<'_> {
         previous: Option<Digest>,
     ) -> Result<Digest, String> {
         let registries = self.registries;
+        // `self.answers` has the results of lookups that were made in advance, concurrently.
         match (registries.answer(&self.answers, image).await, previous) {
             (Ok(digest), _) if self.known.by_name.get(name) == Some(&digest) => Ok(digest),
             // The image is new, so check that it is built for a suitable processor.
@@ -455,8 +473,9 @@ impl Resolver<'_> {
                 let checked = registries.images.check_processor(name, digest, login).await;
                 checked.map(|()| digest).map_err(|reason| format!("service `{service}`: {reason}"))
             }
-            // The tag may have moved, so keeping the image would claim an update that has not
-            // happened.
+            // A refused login lasts until the user fixes it, unlike an outage. So fail, even with a
+            // previous digest. Otherwise deployments would keep succeeding without updating the
+            // image.
             (Err(ResolveError::LoginRefused(reason)), _) => Err(format!(
                 "service `{service}`: {reason}; store a new login with `disco secret set \
                  registry/{}`",
@@ -471,6 +490,8 @@ impl Resolver<'_> {
                 Ok(previous)
             }
             (Err(ResolveError::Other(reason)), None) => {
+                // The image may be private. Note the registry, so that the client can supply a
+                // login.
                 if registries.login(image).await.is_none() {
                     let _ = registries.without_login.set(image.registry().to_owned());
                 }
@@ -489,7 +510,8 @@ impl Resolver<'_> {
     }
 
     /// Gives a public service that declares no port the port that its image exposes. If the image
-    /// exposes none, a service that is public only `if_exposed` becomes private.
+    /// exposes none, that is an error, unless `if_exposed` is set: the service then becomes
+    /// private.
     async fn add_exposed_port(
         &mut self,
         service: &str,
@@ -497,7 +519,9 @@ impl Resolver<'_> {
         image: &Image,
         if_exposed: bool,
     ) -> Result<(), String> {
-        // After a rollback, a service may run without the port that its image has.
+        // `known.ports` has the first port of the deployed service, or `None` if it has no port.
+        // That `None` does not prove that the image has no port, for example after a rollback. So
+        // count it as a previous result only with `if_exposed`.
         let previous = self.known.ports.get(service).filter(|port| port.is_some() || if_exposed);
         let port = self.registries.port(previous.copied(), image, self.known).await;
         let port = port.map_err(|reason| {
@@ -509,6 +533,7 @@ impl Resolver<'_> {
 
         match port {
             Some(port) => {
+                // `Closed` means that other machines cannot reach this port directly at the node.
                 let scope = Some(PortScope::Closed);
                 spec.ports.insert(0, PortSpec { port, public: None, udp: false, at: None, scope });
             }
@@ -549,6 +574,7 @@ impl Resolver<'_> {
             })?,
         };
         self.volume_paths.insert(digest, paths.clone());
+        // `At` lists the paths at which the container needs volumes. `plain` normalizes them.
         Ok(ImageVolumes::At(image_volumes::plain(&paths)))
     }
 }

@@ -179,9 +179,8 @@ pub(super) fn open<T>(
 /// Distributes the main loop's messages to the lanes. A lane is created at its first call, as an
 /// async task on `async_tasks`. Never returns.
 ///
-/// The node's decision logic (`replica`) requests the calls, decides when they may overlap, and
-/// gets their results later. If this node stops leading or a project's script changes, the result
-/// is no longer needed, so the running call is cancelled and its executor is killed.
+/// Each message comes with the id of its lane, or with `None` if it is for all lanes. The lanes
+/// send their results to `replica`, the node's decision logic.
 async fn dispatch<T>(
     async_tasks: &LocalExecutor<'_>,
     messages: &Receiver<(Option<LaneId>, LaneMessage)>,
@@ -206,8 +205,8 @@ async fn dispatch<T>(
                 });
                 let _ = lane.try_send(call);
             }
-            // Any other message for a single lane means that the project's script has changed or is
-            // gone. Dropping the sender shuts the lane down.
+            // A request to end one lane, because its project's script has changed or is gone.
+            // Dropping the sender makes the lane cancel its running call and kill its executor.
             Ok((Some(key), _)) => drop(lanes.remove(&key)),
             // A message for all lanes.
             Ok((None, message)) => {
@@ -370,6 +369,9 @@ impl LaneWorker {
 
     /// Runs `call` in an executor, the child process that runs the script. A plan gets a fresh one;
     /// other calls reuse the loaded script if they can. An error is a message for the user.
+    ///
+    /// A `host` is the daemon's handle for an executor. `functions` implements the cluster API that
+    /// the script calls.
     async fn carry_out(
         &mut self,
         call: &ScriptCall,
@@ -413,15 +415,16 @@ impl LaneWorker {
         }
 
         self.loaded = Some(loaded);
-        // The outer error comes from the script. The cluster stores its message, so any task output
-        // must be left out. The inner error is already a message for the user.
+        // `outcome` is a nested result. Its inner error is already a message, and is returned as it
+        // is. Its outer error was thrown by the script, and could quote a task's secret output. The
+        // cluster stores errors, so `storable_error` replaces such a text.
         outcome.map_err(|error| functions.storable_error(&error))?
     }
 
-    /// Makes one attempt to run `call` in `host`.
+    /// Makes one attempt to run `call` through `host`, the handle for the script's process.
     ///
-    /// The outer error comes from the script or its process. The inner error says why the script's
-    /// declaration of services cannot be used.
+    /// Returns `Err` if the script or its process fails, and `Ok(Err(_))` if the script runs but
+    /// declares something that cannot be used.
     async fn try_call(
         &self,
         host: &mut ScriptHost,
@@ -435,15 +438,18 @@ impl LaneWorker {
                     Ok(declaration) => declaration,
                     Err(reason) => return Ok(Err(reason)),
                 };
-                // Stop the script's process unless it has hooks to run, so that its memory does not
-                // add to that of the lookups, downloads and starts that follow.
+                // Stop the script's process unless it has hooks to run (timers, event handlers, or
+                // the role hooks `leader` and `follower`), so that its memory does not add to that
+                // of the lookups, downloads and starts that follow.
                 if is_plan(call) || report.registrations.is_empty() && !host.has_role_hooks() {
                     host.stop();
                 }
+                // Validate the declaration, and resolve its images and files.
                 match self.complete(call, declaration, &mut report).await {
                     Ok(()) => {}
                     Err(CompletionError::Invalid(reason)) => return Ok(Err(reason)),
-                    // Name the registry in the report, so that the client can supply a login.
+                    // A missing registry login is not returned as an error. The report names the
+                    // registry instead, so that the client can supply a login.
                     Err(CompletionError::NeedsLogin { registry, reason }) => {
                         let unresolved = Some((registry, reason));
                         return Ok(Ok(ScriptReport { unresolved, ..ScriptReport::default() }));
@@ -466,6 +472,8 @@ impl LaneWorker {
             }
         }
 
+        // `has_drifted`: the script now declares something else than what is deployed. `refusal`:
+        // it has tried something for which it lacks a permission.
         report.has_drifted = host.has_drifted();
         report.stopped = functions.take_stopped_timers();
         report.refusal = functions.take_refusal();
@@ -485,6 +493,7 @@ impl LaneWorker {
         functions: &ScriptFunctions,
         report: &mut ScriptReport,
     ) -> Result<Result<Declaration, String>, ScriptError> {
+        // An `evaluation` is the saved result of an earlier run of this version of the script.
         if let Some(stored) = &call.evaluation {
             load_hooks(host, call, stored, functions, report).await;
             report.warnings = stored.warnings.clone();
@@ -502,11 +511,14 @@ impl LaneWorker {
                 "cluster.js: init() returned the cluster `{name}`, but this one is `{actual_name}`"
             )));
         }
+        // Save this run's result for reuse, unless the run was denied secrets and may thus be
+        // wrong.
         if functions.has_hidden_secrets() {
             report.warnings.push(PLAN_LACKS_SECRETS.into());
         } else {
             report.evaluation = Some(Box::new(host.evaluation(&declared)));
         }
+        // The hooks that the script has registered and not cancelled.
         report.registrations = declared.to_be_called();
         report.warnings.extend(declared.warnings);
         report.builds = declared.builds;
@@ -527,6 +539,7 @@ impl LaneWorker {
         let scope = call.modules.scope();
         report.left_out = scope.retain_selected(&mut declaration.services);
         self.check_cloud_disks(&declaration).map_err(Invalid)?;
+        // Replace the backup target `to: "s3"` with the cluster's own bucket.
         self.node_facts.complete_bucket(&mut declaration).map_err(Invalid)?;
 
         let is_plan = is_plan(call);
@@ -534,7 +547,8 @@ impl LaneWorker {
         if let Some(options) = &mut declaration.backups {
             files.resolve_options(options);
         }
-        // `keeps_digests` is set when a version that is already deployed runs again.
+        // Check that containers can run here. Skip that if an already deployed version merely runs
+        // again, which is when `keeps_digests` is set.
         if is_plan || !call.images.keeps_digests {
             self.can_run_containers(&declaration).await.map_err(Invalid)?;
         }
@@ -545,6 +559,8 @@ impl LaneWorker {
             project: &call.project,
             is_plan,
             scope: &scope,
+            // If an image lookup fails and its registry has no login, `resolve` stores the registry
+            // here.
             without_login: Default::default(),
         };
         let findings = images::resolve(
@@ -638,8 +654,9 @@ impl LaneWorker {
         .await
     }
 
-    /// Creates the host that runs the script of `call`. A script without the permission `run` is
-    /// confined, and gets no environment variables, because they may hold cloud credentials.
+    /// Creates the `ScriptHost` for `call`: the handle that starts the executor and talks to it. A
+    /// script without the permission `run` is confined, and gets no environment variables, because
+    /// they may hold cloud credentials.
     fn host_of(&self, call: &ScriptCall) -> ScriptHost {
         // Even an unconfined script must not see `HIDDEN_VARIABLES`.
         let confined = lacks_run_permission(call);
@@ -651,20 +668,22 @@ impl LaneWorker {
             .collect();
         ScriptHost::for_cluster(ScriptOptions {
             confined,
+            // A script that an old release deployed keeps that release's lax conversion of values.
             legacy_value_conversion: call.converts_values,
             environment: Some(environment),
             project_context: Some(ProjectContext {
                 cluster: self.node_facts.cluster.clone(),
                 project: call.project.name().to_owned(),
             }),
+            // `commands_max` limits how many programs the script may run at once with `run()`.
             limits: Limits { commands_max: self.node_facts.commands_max, ..Limits::default() },
             ..ScriptOptions::new(Modules::Memory(call.modules.files.clone()))
         })
     }
 }
 
-/// Runs a script again to get its hooks back, for example on a new leader. Puts the hooks or the
-/// error in `report`.
+/// Runs a script again to get its hooks back, for example on a new leader. `host` is the handle for
+/// the script's process. Puts the hooks or the error in `report`.
 ///
 /// `stored` is the result of the script's first run. It lacks the hooks, because JavaScript
 /// functions cannot be stored. The stored services stay valid even if this run fails.
@@ -675,14 +694,15 @@ async fn load_hooks(
     functions: &ScriptFunctions,
     report: &mut ScriptReport,
 ) {
-    // This run reuses the results of `fetch()` and `run()` that the first run recorded, and `host`
-    // refreshes them later. If this version has never been deployed, they are still fresh.
+    // The first run recorded the results of `fetch()` and `run()`. This run replays them, and
+    // `host` refreshes them later. A version that has never been deployed is being applied right
+    // now, so its recording is still fresh.
     let is_recording_fresh = call.modules.was_deployed.is_none();
     host.restore_recording(stored, is_recording_fresh);
 
-    // Run the script if it has hooks. Run the currently deployed version even if it has none, so
-    // that `host` can detect whether it now declares something else. `keeps_digests` is set exactly
-    // for that version.
+    // Run the script if it has hooks. Run the deployed version even without hooks, to detect
+    // whether it now declares something else. Only the deployed version must keep its image
+    // digests, so `keeps_digests` identifies it.
     let is_current_version = call.images.keeps_digests;
     let must_run = stored.has_hooks || is_current_version;
     if is_plan(call) || !must_run {
@@ -690,7 +710,7 @@ async fn load_hooks(
     }
     match host.configure(functions).await {
         Ok((_, declared)) if stored.has_hooks => {
-            // This omits the timers that the script has registered but then cancelled.
+            // Report the hooks that the script has registered and not cancelled.
             report.registrations = declared.to_be_called();
         }
         Ok(_) => {}

@@ -106,10 +106,11 @@ impl ScriptFunctions {
         request_client: u64,
         sequence: u64,
     ) -> ScriptFunctions {
-        // A person has typed the code, in `disco eval` or `disco repl`.
+        // A person has typed the code, in `disco eval` or `disco repl`. This becomes
+        // `is_interactive`.
         let is_by_hand = matches!(call.hook, ScriptHook::Eval { .. });
-        // `disco plan` runs a script that may not have been reviewed, and the run is not logged.
-        // Hide the secrets from such a script, unless the client may run arbitrary code anyway.
+        // With `disco plan`, a client can run any script without leaving a trace in the log. So
+        // hide the secrets from the script, unless the client may run arbitrary code anyway.
         let hides_secrets = is_plan(call) && lacks_run_permission(call);
         let is_logged = !is_by_hand && !is_plan(call);
         ScriptFunctions {
@@ -128,7 +129,9 @@ impl ScriptFunctions {
             has_hidden_secrets: Cell::new(false),
             // Set when the script does something for which it lacks a permission.
             refusal: RefCell::default(),
-            // Set when the script reads a task's output, which must not end up in a stored error.
+            // Describes the call through which the script has read a task's output, if any. If the
+            // script then throws, this text is stored in place of the error, which could quote
+            // secrets.
             output_source: RefCell::default(),
             images: node_facts.images.clone(),
             // Image names keep the digests that they have, and are not looked up at a registry
@@ -307,13 +310,14 @@ impl ScriptFunctions {
     /// Implements `service.exec()`: checks the script's permission, and runs a command in a task of
     /// `service`.
     async fn exec(&self, service: &str, args: &Value) -> Result<Value, String> {
+        // This text is only used in the error message if the permission is missing.
         let action = "exec() runs a program in a task";
         let principal = self.principal_for_tasks(service, action).await?;
         let result = script_queries::exec(&self.api, principal, service, args).await?;
 
         // The output may contain secrets. If the script throws later, its error message could quote
-        // them, and errors are stored in the cluster's state. So save a harmless description of
-        // this call, which `storable_error` then stores in place of that message.
+        // them, and errors are stored in the cluster's state. So put a harmless description of this
+        // call in `output_source`. It will be stored in place of the script's error message.
         if result["stdout"] != "" || result["stderr"] != "" {
             let exit_description = match result["status"].as_i64() {
                 Some(code) => format!("exit code {code}"),
@@ -333,19 +337,20 @@ impl ScriptFunctions {
             return Ok(self.principal());
         }
 
-        // The script came from a client with limited rights, such as a CI pipeline. Only its
-        // callbacks (hooks) may reach into tasks, and only while this version of it is deployed.
-        // `configure()` may not, because it also runs in `disco plan`, for changes that nobody has
-        // reviewed yet.
+        // A script without the permission `run`, such as one from a CI pipeline, still gets limited
+        // access: only from its callbacks (hooks), and only while this version is deployed. Refuse
+        // it in `configure()`, which also runs in `disco plan` for changes that nobody has
+        // reviewed.
         let is_deployed =
             |view: &ProjectView| view.project == self.project && view.applied == self.version;
         if self.in_configure || !self.cluster_status().await?.projects.iter().any(is_deployed) {
             let action = format!("{action} outside of a hook of the deployed version");
+            // `missing` builds the message that the action needs this permission.
             return Err(self.refuse(Permission::Run.missing(&action)));
         }
 
-        // Act with the rights of that client. Report only a denial here: the actual call looks up
-        // the service again, and reports all other errors.
+        // Act with the rights of the client that deployed the script. Report only a denial here:
+        // the actual call looks up the service again, and reports all other errors.
         let principal = Principal::Deploy(self.project.clone(), self.permissions);
         match exec::find(&self.api, principal.clone(), service).await {
             Err(status) if code_of(&status) == "denied" => {
@@ -380,6 +385,8 @@ impl ScriptFunctions {
     /// service's image, and checks that the script has the permissions that the service needs.
     async fn set_service(&self, name: String, declaration: &Value) -> Result<Value, String> {
         let mut spec = Box::new(read_service(&name, declaration)?);
+        // Resolve the image to a digest, as a real deployment of this one service would.
+        // `Registries` looks up images with the project's registry logins.
         let registries = Registries {
             images: &self.images,
             replica: &self.replica,
@@ -389,10 +396,12 @@ impl ScriptFunctions {
             without_login: Default::default(),
         };
         let services = [(&name, &mut *spec)].into_iter();
+        // `None` stands for the project's backup settings, which are not considered here.
         images::resolve(&registries, &self.known_images, &self.files, None, services).await?;
 
         self.project.use_full_names(&mut spec);
         let full_name = self.project.full_name(&name);
+        // The last argument of `check_service` is an external address that needs no permission.
         if let Some(permissions) = self.permissions {
             permissions
                 .check_service(&full_name, &spec, spec.external.as_deref())

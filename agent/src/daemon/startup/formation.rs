@@ -1,14 +1,9 @@
-//! How nodes form a single cluster when all they have is a config file.
+//! Lets several new nodes agree on which of them creates the cluster.
 //!
-//! A node that may found a cluster first asks the addresses in its config (`seeds`) for an existing
-//! one, for the time `originate_after`. Meanwhile, it answers each join request with "not formed
-//! yet" and its own id. A node does not found a cluster while it gets this answer from a node with
-//! a lower id. So only the node with the lowest id founds one.
-//!
-//! This needs nodes that trust each other from the start, because they were started from the same
-//! machine image (`image.rs`). Other nodes do not answer, and found a cluster unless they find one.
-//!
-//! `logic/formation.rs` decides when the search ends.
+//! Each node first searches its `seeds` for an existing cluster, until the timeout
+//! `originate_after`. Meanwhile, it answers join requests with "not formed yet" and its id. A node
+//! that gets this answer from a lower id keeps waiting, so only the lowest id creates the cluster.
+//! Only nodes from the same machine image answer, because only they trust each other already.
 
 use super::{
     image::MachineImage,

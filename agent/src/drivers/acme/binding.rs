@@ -1,6 +1,8 @@
-//! Registers the cluster's key with an authority that serves only its customers (RFC 8555, 7.3.4).
-//! `instant_acme` can bind only a key that it has just made, but the cluster has one key for all
-//! authorities.
+//! Registers the cluster's ACME account with a certificate authority that requires an external
+//! account binding (EAB, RFC 8555, 7.3.4): proof that the account belongs to one of its customers.
+//!
+//! The crate `instant_acme` supports EAB only for a newly generated account key, but the cluster
+//! uses one existing key for all authorities.
 
 use super::{http::Http, jwk};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
@@ -17,7 +19,7 @@ use serde_json::{Value, json};
 /// authority gave to its customer.
 ///
 /// # Errors
-/// What the user must do.
+/// The secret is missing, or is not `KEY_ID:HMAC_KEY`. The message tells the user how to set it.
 pub(super) fn read(secret: Option<&SecretValue>) -> Result<(&str, hmac::Key), String> {
     let parts = secret.and_then(|secret| secret.as_text()?.trim().rsplit_once(':'));
     let decode = |key: &str| {

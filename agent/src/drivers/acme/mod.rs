@@ -57,12 +57,14 @@ pub fn carry_out(call: &CertificateCall, evaluate: ScriptEvaluator) -> (String, 
             let place_order = || Session::open(authority, account, binding.as_ref())?.order(name);
             let ordered = match reachability {
                 Ok(()) => place_order(),
-                // The authority may reach the cluster from outside although this node cannot.
+                // The leader sets `insists` to order despite a failed check. Behind a router or a
+                // CDN, the authority may reach the cluster although this node cannot.
                 Err(problem) if problem.has_address && *insists => place_order(),
                 Err(problem) => {
                     Err(CertificateResult::RetryLater { reason: problem.why, wait_ms: None })
                 }
             };
+            // A failure is a `CertificateResult` too, and is reported in the same way.
             (name.clone(), ordered.unwrap_or_else(|failure| failure))
         }
         CertificateCall::Continue { name, authority, account, url, key, dns } => {
@@ -73,6 +75,7 @@ pub fn carry_out(call: &CertificateCall, evaluate: ScriptEvaluator) -> (String, 
             });
             (name.clone(), result.unwrap_or_else(|failure| failure))
         }
+        // Parse a certificate that the user has supplied.
         CertificateCall::Read { name, source, value } => {
             (name.clone(), user_certificate::read(name, source, value))
         }
@@ -202,8 +205,8 @@ impl Session {
     }
 
     /// Advances the certificate order at `url` for the domain `name`, polling the authority for
-    /// about `STEP_TIMEOUT`. Returns `Pending` if the authority needs longer. Both `Ok` and `Err`
-    /// hold the result to report for this step.
+    /// about `STEP_TIMEOUT`. Returns `Pending` if the authority needs longer. The caller treats
+    /// `Ok` and `Err` alike; `Err` exists only so that `?` can end the step early.
     ///
     /// Without `key`, the certificate's private key, this proves control of the domain and stops at
     /// `Ready`. With `key`, it continues until the certificate is issued. The proof uses DNS
@@ -220,7 +223,8 @@ impl Session {
         let mut deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             let status = order.state().status;
-            // The authority has checked the DNS records, so they can be removed.
+            // The authority has checked the DNS records, so remove them. A call with `key` comes
+            // after one without, which has removed them already.
             if let Some(dns_challenge) = dns_challenge
                 && status != OrderStatus::Pending
                 && key.is_none()
@@ -236,6 +240,7 @@ impl Session {
                     });
                 }
                 (OrderStatus::Pending, _) => {
+                    // This extends the deadline if it has to set DNS records.
                     self.prove_control(name, &mut order, dns_challenge, &mut deadline)?;
                 }
                 (OrderStatus::Ready | OrderStatus::Processing | OrderStatus::Valid, None) => {
@@ -268,7 +273,8 @@ impl Session {
     }
 
     /// Answers the challenges of a pending `order` for the domain `name`: with DNS records if
-    /// `dns_challenge` is given, and otherwise over HTTP. `Err` holds the result of the step.
+    /// `dns_challenge` is given, and otherwise over HTTP. An `Err` says why the order cannot go on
+    /// for now.
     ///
     /// Setting DNS records may take a minute. So this then restarts the step's `deadline`, to give
     /// the authority time to check the records.
@@ -280,6 +286,7 @@ impl Session {
         deadline: &mut Instant,
     ) -> Result<(), CertificateResult> {
         if let Some(dns_challenge) = dns_challenge {
+            // The first error comes from the authority, and the second from setting the records.
             let has_set_records = block_on(dns_challenge.publish_records(order))
                 .map_err(|error| self.order_error(error))?
                 .map_err(|reason| retry_later(&reason))?;
@@ -289,9 +296,11 @@ impl Session {
             return Ok(());
         }
 
+        // `is_served` is false while some node's HTTP proxy (ingress) cannot answer the challenge
+        // yet.
         let is_served =
             block_on(answer_challenges(name, order)).map_err(|error| self.order_error(error))?;
-        // If the time is nearly up, report that the cluster causes the delay, not the authority.
+        // The caller polls again. But if its time is nearly up, name the real cause of the delay.
         if !is_served && Instant::now() + 2 * POLL_INTERVAL > *deadline {
             return Err(retry_later("the ingress does not serve the ACME challenge yet"));
         }

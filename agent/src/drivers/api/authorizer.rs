@@ -155,9 +155,9 @@ impl Authorizer {
         }
     }
 
-    /// Checks that the caller is an administrator or a manager, and returns who it is, so that the
-    /// list of administrators can record who issued a certificate. A caller without a certificate
-    /// came through the control socket of `local_node`. `action` is named in a refusal.
+    /// Identifies who is asking for a new client certificate, so that the cluster can record who
+    /// issued it. The caller must be an administrator or a manager; `action` is named in a refusal.
+    /// A caller without a certificate came through the control socket of `local_node`.
     pub fn issuer<T>(
         &self,
         request: &Request<T>,
@@ -172,6 +172,7 @@ impl Authorizer {
             Identity::read(certificate).map_err(|error| unknown_caller(error.to_string()))?;
         Ok(match identity.subject {
             Subject::Node(node) => CertificateRequester::Node(node),
+            // `Deploy` and `Read` were refused above, and only make the match complete.
             Subject::Admin(_) | Subject::Deploy(..) | Subject::Read(_) => {
                 CertificateRequester::Admin(PublicKey(identity.public_key))
             }

@@ -68,7 +68,7 @@ impl Build {
     /// that is limited to one project) that allows builds.
     ///
     /// # Errors
-    /// The caller may not build, the order is malformed, or the image belongs to another project.
+    /// The caller may not build, the request is malformed, or the image belongs to another project.
     pub(super) fn allowed(
         principal: &Principal,
         name: &str,
@@ -82,10 +82,11 @@ impl Build {
             Principal::Admin => Ok(order),
             // A certificate without any list of permissions may build too.
             Principal::Deploy(_, permissions) if permissions.is_none_or(Permissions::may_build) => {
-                // Only an administrator may override the cluster's build options. `None` selects
-                // the deployed ones.
+                // Only an administrator may choose the build options. Drop the caller's, so that
+                // the cluster's configured options apply.
                 Ok(BuildOrder { options: None, ..order })
             }
+            // The refusal names the missing permission, and says why builds need one.
             _ => Err(denied(Permission::Builds.missing(BUILD_RISK))),
         }
     }
@@ -95,8 +96,8 @@ impl Build {
     /// waits until the scheduler has started its task.
     ///
     /// `sources` is the client's build context, and `progress` receives the build's log. The
-    /// archive omits the `known_layers`, which this manager has already. `sender` is the key of the
-    /// person who asked, for the event log.
+    /// archive omits the `known_layers`, which this manager has already. `sender` is the public key
+    /// of the person who asked, for the event log.
     ///
     /// # Errors
     /// The build cannot begin.
@@ -108,6 +109,8 @@ impl Build {
         sources: Streaming<v1::ImagePiece>,
         progress: Sender<Result<v1::PushProgress, Status>>,
     ) -> Result<Replies<Vec<u8>>, Status> {
+        // Create the build's service through the Raft log. The log entry's `index` is unique, so it
+        // becomes part of the service's name.
         let start = Op::BuildStart(v1::BuildStart { order: codec::encode(&order) });
         let index = write(api, sender, start).await?;
         let build =
@@ -127,14 +130,16 @@ impl Build {
             .chain(sources.map_while(|piece| Some(piece.ok()?.data)))
             .map(Input::Data);
 
-        // Nothing is sent on this channel. It keeps the input stream open as long as the returned
-        // stream lives.
+        // `Input::End` only closes the builder's stdin. Ending the input stream itself would count
+        // as a disconnect, and end the builder. So append a channel that never gets a message, and
+        // that stays open as long as the returned stream lives.
         let (keep_input_open, until_closed) = async_channel::bounded(1);
         let input = data
             .chain(stream::once(Input::End(v1::Done {})))
             .map(|input| v1::ExecInput { input: Some(input) })
             .chain(until_closed);
 
+        // Talk to the builder through the same mechanism as `disco exec`.
         let start = v1::ExecStart { task: task.id, ..Default::default() };
         let outputs =
             exec::on_node(api, from_proto::node_id(&node.id)?, &node.address, start, input).await?;

@@ -137,23 +137,24 @@ pub(super) async fn serve_locally(
 /// Returns a function that opens a folder of backups on this node. That function blocks, so it must
 /// run on a helper thread.
 ///
-/// In the leader's `request`, `work` says which kind of folder is wanted, and `folder` is the path
-/// that the user has chosen, if any.
+/// In the leader's `request`, the string `work` selects one of the three kinds of folder below, and
+/// `folder` is the path that the user has chosen, if any.
 fn backup_folder_opener(
     api: &Api,
     request: v1::VolumeAsk,
 ) -> impl FnOnce() -> std::io::Result<Box<dyn RepositoryStore + Send>> + Send + use<> {
     let backups_dir = api.backups_dir.clone();
-    // `images.room` sends requests for disk space to the node's disk cleaner. A folder that the
-    // user named may be on another disk, so it gets a dummy that nobody listens to.
+    // When space runs out, the repository asks the node's disk cleaner to free some. It shares that
+    // channel (`room`) with the image store. A folder that the user named may be on another disk,
+    // so it gets a dummy channel.
     let space_reclaimer =
         if request.folder.is_empty() { api.images.room.clone() } else { Arc::default() };
     move || -> std::io::Result<Box<dyn RepositoryStore + Send>> {
         Ok(match request.work.as_str() {
             // Read-only access, which is used to restore from the backups of an earlier cluster.
             READ => Box::new(NodeFiles::read_only(&request.folder)?),
-            // The backups of the cluster's own state. `PlaceFolder` serves that folder to the
-            // leader.
+            // The backups of the cluster's own state. `keeper` is the module that stores backups on
+            // this node, and `PlaceFolder` wraps the path as a `RepositoryStore`.
             CLUSTER_BACKUP => {
                 Box::new(PlaceFolder(keeper::folder_of_cluster(&backups_dir, &request.folder)?))
             }
@@ -278,8 +279,9 @@ fn output(piece: Vec<u8>) -> v1::VolumeOutput {
     v1::VolumeOutput { output: Some(Out::Piece(piece)) }
 }
 
-/// Serves the file requests in `pieces` from the backup repository `files`, on a helper thread, and
-/// returns the stream of answers. Deleting files is allowed only with `may_delete`.
+/// Gives the leader access to a backup repository on this node. `files` is the repository's
+/// storage, and `pieces` are the leader's requests, such as to read or write a file. Returns the
+/// stream of answers. Deleting files is allowed only with `may_delete`.
 fn serve_repository(
     api: &Api,
     mut files: Box<dyn RepositoryStore + Send>,
@@ -296,7 +298,8 @@ fn serve_repository(
         }
     };
     api.peers.spawner().0.spawn(forward_requests).detach();
-    // Dropping the handle does not cancel the thread. It runs until the leader closes the stream.
+    // `keeper::serve` answers the requests with blocking I/O, so it runs on a helper thread until
+    // the leader closes the stream. Dropping the handle does not cancel the thread.
     drop(helpers::unblock(move || {
         keeper::serve(&mut *files, may_delete, &requests, &answer_sender)
     }));

@@ -43,9 +43,11 @@ pub(super) async fn serve_on_any_node(
     mut request: v1::VolumeAsk,
     pieces: RequestStream,
 ) -> Result<VolumeReplies, Status> {
-    // Take two things out of the request. `files` selects the task, volume or backup to access.
-    // `work` says what to do there, such as reading or writing a path.
+    // Split up the request. `files` names the target: a task, a volume or a backup. It is taken out
+    // of `request` to be completed below, and is then put back. `work` is the decoded operation,
+    // such as reading or writing a path.
     let (mut files, work) = work_of(&mut request)?;
+    // The target is a backup, which this manager reads itself.
     if let Some(repository) = files.repository {
         return of_backup(api, repository, files, work).await;
     }
@@ -149,6 +151,7 @@ pub(super) async fn serve_locally(
     mut request: v1::VolumeAsk,
     pieces: RequestStream,
 ) -> Result<VolumeReplies, Status> {
+    // `files` names the task or volume, and `work` is the operation, such as reading a path.
     let (files, work) = work_of(&mut request)?;
     // If the request names no task, it is about a volume.
     let target = match number_of(&files.task) {
@@ -161,8 +164,8 @@ pub(super) async fn serve_locally(
     })?);
     let writer = child.clone();
 
-    // The result of this future would end the reply stream as an error. So when the upload is over,
-    // the future stays pending.
+    // Forward the upload to the child. `replies` takes the completion of this future as a failure,
+    // so it stays pending after the upload.
     let forward_input = async move {
         while let Ok(v1::VolumeInput { input: Some(input) }) = pieces.recv().await {
             let input = match input {
@@ -199,11 +202,12 @@ async fn of_backup(
     let answer = api.replica.ask(Principal::Admin, Request::RepositoryAccess(repository)).await;
     let Answer::RepositoryAccess(found) = answer else { return Err(into_status(answer)) };
     let (secret, location) = *found.map_err(|reason| refuse("not_found", reason))?;
+    // `SERVE_REPOSITORY` asks the node or bucket to serve the repository's encrypted files.
     let storage =
         CopyEndpoint::connect_to_backup_storage(api, &location, repository, SERVE_REPOSITORY)
             .await?;
 
-    // Start the child, `discod __browse`, in the same way as the child that prunes backups.
+    // Start the child, `discod __browse`. The module `pruning` has the shared code for starting it.
     let failed = |error: io::Error| {
         refuse("unavailable", format!("cannot start the process that reads backups: {error}"))
     };
@@ -211,6 +215,7 @@ async fn of_backup(
     let output = Async::new(output).map_err(failed)?;
     let control =
         pruning::start("__browse", Some(output_for_child.into())).await.map_err(failed)?;
+    // Wrap the control socket as a stream of messages, so that it can be relayed to `storage`.
     let mut control = CopyEndpoint::new("the process that reads backups", |pieces| {
         copies::talk_to_child(api, control.into(), pieces)
     });
@@ -228,6 +233,7 @@ async fn of_backup(
             Err(status) => status,
         }
     };
+    // The error for the client if the child exits without any output.
     let error_if_child_is_silent = copy_interrupted_error();
     Ok(replies(
         Arc::new(output.into()),

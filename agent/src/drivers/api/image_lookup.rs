@@ -48,11 +48,14 @@ pub(super) async fn newest_image(
         return Err(invalid("service", service));
     }
 
+    // Uploaded images are listed under their normalized (full) names.
     let pushed = status.images.iter().find(|image| image.name == full_name(name));
+    // Only images that Disco builds have an owning project in their name.
     let is_built_from_project_files = owner(name).is_some();
     let digest = match pushed {
-        // An image like `./app` is built and deployed by `disco apply`, so it has no updates. If the
-        // cluster has a newer build, the user has declined or rolled back that deployment.
+        // An image like `./app` changes only through `disco apply`, so report it as up to date. A
+        // newer build may be stored, but it must not be deployed: the user has cancelled or rolled
+        // back its deployment.
         _ if is_built_from_project_files => deployed.image_digest.clone(),
         // A user has uploaded an image of this name to the cluster.
         Some(image) => image.digest.clone(),

@@ -43,6 +43,7 @@ pub(super) async fn documents(
     query: v1::ImageQuery,
 ) -> Result<v1::ImageDocumentsReply, Status> {
     let image = digest(&query.digest)?;
+    // `sources` lists the other nodes that may have the image, and says whether it was pushed.
     let neighbours = neighbours(api);
     let sources = neighbours.sources(image).await;
     // Knowing a digest must not give access to a private image. So this node withholds an image
@@ -53,8 +54,9 @@ pub(super) async fn documents(
         Some(documents) => {
             documents.into_iter().map(|Blob { digest, bytes }| (digest, bytes)).collect()
         }
-        // A manager asks other nodes on the caller's behalf, unless the query forbids that.
+        // This node lacks the image. As a manager, it asks other nodes on the caller's behalf.
         None if may_ask_others(api, &query) => {
+            // Those nodes must answer only for themselves, and not ask further nodes in turn.
             let forbids_forwarding = true;
             let (_, remote) =
                 neighbours.ask(image, &query.origin, &sources.nodes, forbids_forwarding).await;
@@ -113,9 +115,11 @@ async fn relay(
     file: Digest,
     offset: u64,
 ) -> Result<Receiver<io::Result<Bytes>>, Status> {
+    // `neighbours` is the client for other nodes' image stores.
     let neighbours = neighbours(api);
     let sources = neighbours.sources(image).await;
-    // Accept a copy no matter which registry it came from. The nodes must not pass the question on.
+    // Ask the candidate nodes whether they have the image, from any registry (`ANY_ORIGIN`). Each
+    // must answer only for itself. `source` is a node that has it.
     let forbids_forwarding = true;
     let (source, _documents) =
         neighbours.ask(image, ANY_ORIGIN, &sources.nodes, forbids_forwarding).await;

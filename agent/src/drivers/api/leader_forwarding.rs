@@ -152,6 +152,7 @@ impl Api {
         };
 
         let sender = sender.map(|key| PublicKey(key.to_vec()));
+        // Convert the protobuf request (`Wire`) into the replica's own request type.
         let request = match request.clone() {
             Wire::Write(write) => {
                 // The decoder calls this only for an operation that needs newly generated keys.
@@ -163,6 +164,8 @@ impl Api {
                 Request::Read { stale: read.stale, query: from_proto::query(read)? }
             }
             Wire::Plan(plan) => projects::plan(plan)?,
+            // `Eval` carries three requests: list the script's hooks, run one hook, or evaluate an
+            // expression. `subject` is the node or service that the hook's event is about.
             Wire::Eval(eval) if eval.lists_hooks => Request::Hooks(projects::named(&eval.project)?),
             Wire::Eval(eval) if !eval.run_hook.is_empty() => Request::RunHook {
                 project: projects::named(&eval.project)?,
@@ -173,7 +176,9 @@ impl Api {
                 project: projects::named(&eval.project)?,
                 expression: eval.expression,
             },
+            // Register a new administrator's key.
             Wire::AdminIssue(issue) => admins::question(issue, sender)?,
+            // A new node wants to join. `joining` verifies and decodes its request.
             Wire::Join(v1::JoinForward { request, session }) => {
                 let request =
                     request.ok_or_else(|| refusal::refuse("invalid", "`request` is missing"))?;
@@ -193,9 +198,9 @@ impl Api {
         answer.or(timeout).await
     }
 
-    /// Forwards `request` to `leader`, and returns the leader's reply. The leader also learns who
-    /// the original caller is: `principal` has the caller's role, and `sender` the caller's public
-    /// key.
+    /// Forwards the protobuf `request` to `leader`, and returns the leader's reply. The leader also
+    /// learns who the original caller is: `principal` has the caller's role, and `sender` the
+    /// caller's public key.
     async fn forward_to(
         &self,
         leader: NodeId,
@@ -218,6 +223,8 @@ impl Api {
         } else {
             answer.await
         };
+        // The leader may reject this node itself, for example because it was removed. That is not
+        // the caller's fault, so `blame_this_node` makes the error say to ask another node.
         reply
             .map_err(blame_this_node)?
             .reply

@@ -23,10 +23,11 @@ pub(super) async fn query_any_node(
     api: &Api,
     request: v1::MachineRequest,
 ) -> Result<v1::MachineReply, Status> {
-    // Ignore `paths`: a caller with a read-only certificate must not learn which files exist.
+    // `paths` asks whether certain files exist, and is meant only for requests between nodes. Clear
+    // it, because a caller with a read-only certificate must not learn that.
     let request = v1::MachineRequest { paths: Vec::new(), ..request };
-    // Adding up file sizes can take minutes. `neighbours` asks which other containers on the
-    // machine write to certain folders, which also takes longer than a plain query.
+    // Choose the timeout by what is requested. `disk_use` and `folder` add up file sizes, which can
+    // take minutes. `neighbours` searches for other containers that write to certain folders.
     let timeout = if request.disk_use || request.folder.is_some() {
         DISK_SCAN_TIMEOUT
     } else if request.neighbours.is_empty() {
@@ -35,6 +36,7 @@ pub(super) async fn query_any_node(
         CONTAINER_SCAN_TIMEOUT
     };
     if request.node.is_empty() || request.node == api.node.to_string() {
+        // The request is for this node, so answer it locally.
         return here(api, &request).await;
     }
     let node =

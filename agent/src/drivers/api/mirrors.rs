@@ -33,6 +33,7 @@ pub(crate) fn order(
     let work = async move {
         let timeout =
             if order.step == MirrorStep::ReportStatus { STATUS_TIMEOUT } else { STEP_TIMEOUT };
+        // `MirrorCall` is only an envelope for CBOR bytes, used for both the order and the reply.
         let call = v1::MirrorCall { cbor: codec::encode(&order) };
         let reply = if node == task_api.node {
             // The order is for this node, so `here` passes it directly to the local runner.
@@ -43,7 +44,7 @@ pub(crate) fn order(
         };
         let decode = |reply: v1::MirrorCall| codec::decode(&reply.cbor).map_err(|_| wrong_reply());
         let answer: Result<MirrorAnswer, Status> = reply.and_then(decode);
-        // Wake the background job that returns freed memory to the kernel.
+        // The daemon returns freed memory to the kernel after each activity, so record this one.
         task_api.activity.note(ActivityKind::Routine);
         task_api
             .replica

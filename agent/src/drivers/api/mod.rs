@@ -136,13 +136,15 @@ impl Api {
             trust,
             changes: StateWatchers::default(),
             activity: Activity::default(),
+            // When the leader last sent this node its instructions.
             last_orders: Default::default(),
             history: History::new(history_folder, logs.clone(), runner.clone(), ingress.clone()),
             logs,
             runner,
             images,
             prefetch,
-            // Upgrades the proxy processes and the runner after the daemon's binary has changed.
+            // Restarts the long-running helper processes (the two proxies and the runner) with the
+            // new binary after an upgrade of the daemon.
             renewals: Arc::new(Renewals::new(ResidentProcesses::new(
                 links.clone(),
                 ingress.clone(),
@@ -153,10 +155,13 @@ impl Api {
             tunnels: Arc::new(smol::lock::Semaphore::new(TUNNELS_MAX)),
             image_files: Arc::new(smol::lock::Semaphore::new(IMAGE_FILES_SENT_MAX)),
             large_upload_lock: Mutex::new(()),
+            // Rate limits for join requests.
             throttle: Throttle::default(),
+            // The daemon's binaries that other machines may download.
             artifacts: programs.artifacts(),
             programs,
             backups_dir: copies,
+            // Limits how many of those binaries are sent at once.
             fetches: Arc::new(smol::lock::Semaphore::new(ARTIFACT_FETCHES_MAX)),
         })
     }

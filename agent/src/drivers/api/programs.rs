@@ -107,8 +107,9 @@ impl Api {
         request: v1::ProgramRequest,
     ) -> Result<v1::ProgramReply, Status> {
         let node = from_proto::node_id(&request.node)?;
-        // `kinds_allowed` is the newest format version that the Raft log may contain. The node
-        // needs it to refuse a program that is too old to read the log.
+        // Tell the node which format version of the Raft log is in use, so that it can refuse a
+        // program that is too old to read the log. This manager's Raft status (`member`) calls that
+        // version `kinds_allowed`, and the request calls it `commands_needed`.
         let commands_needed = self.member().await?.kinds_allowed;
         let request = v1::ProgramRequest { commands_needed, ..request };
         // Only the step `look` needs to know whether this manager has the program. The check reads
@@ -182,8 +183,9 @@ impl Api {
         // Some steps yield an event for `self.replica`, the node's decision logic.
         let replica_input = match request.step.as_str() {
             "look" => {
-                // An administrator may just have installed a new binary for the runner, so check
-                // the helper processes now.
+                // Wake the background job that upgrades the helper processes (`renewals`), so that
+                // their status is fresh. An administrator may just have installed a new binary for
+                // one of them.
                 self.renewals.wake();
                 None
             }
@@ -267,9 +269,9 @@ impl Api {
             })
             .await?;
 
-        // A very old release may not find the running proxy process, so a downgrade must
-        // prepare the proxy first. `commands_known` grows with the releases, and so shows the
-        // binary's age.
+        // In a downgrade to a very old release, that daemon would not find the running proxy
+        // process `discod links`, so prepare the proxy for it. Such a release is recognized by
+        // `commands_known`, the newest Raft log format that it can read.
         self.renewals.prepare_for(next.commands_known).await;
         Ok(Some(Input::Restart))
     }
@@ -300,11 +302,12 @@ impl Api {
             .map_err(refused)?;
         let record = self.programs.record();
         let last_rollback = record.failed_trial.unwrap_or_default();
-        // A checksum of the replicated state at some log index. The client compares it between
-        // managers, to verify that the new binary computes the same state.
+        // `checked` is a log index and a checksum of the replicated state at that index. The client
+        // compares it between managers, to verify that the new binary computes the same state.
         let (checked_index, checked_digest) = member.checked.unwrap_or_default();
 
-        // The runner is the helper process that runs containers.
+        // List the helper processes that run an older binary. One helper is the runner, which runs
+        // the containers. `program_of_service` returns its binary's hash if it is a system service.
         let outdated = self.renewals.old();
         let runner_digest = self.runner.program_of_service().await.unwrap_or_default();
         let is_runner_current = runner_digest == running_digest.as_str();
@@ -324,12 +327,14 @@ impl Api {
             arch: std::env::consts::ARCH.to_owned(),
             // The binary that ran before the last upgrade.
             before: record.before.unwrap_or_default(),
+            // The last binary whose trial was rolled back, and why.
             returned_from: last_rollback.program,
             returned_why: last_rollback.reason,
             has_leader: status.leader.is_some(),
             checked_index,
             checked_digest,
-            // The manager that answers the client sets this if it has stored the requested binary.
+            // Whether the manager has the requested binary. The manager that answers the client
+            // fills this in.
             manager_has: false,
             // This release accepts a compressed upload of a binary.
             manager_inflates: true,

@@ -33,6 +33,8 @@ pub(crate) fn carry_out(api: &Arc<Api>, order: PruneOrder) -> smol::Task<()> {
     let (api, spawner) = (api.clone(), api.peers.spawner().clone());
     spawner.0.spawn(async move {
         let failed = |reason: String, is_damage| Err(PruneError { reason, is_damage });
+        // `connect` runs the whole job: it starts the pruning process, and relays between that
+        // process and the repository's storage until the process finishes. `Ready` means success.
         let outcome = match Box::pin(connect(&api, &order)).await {
             Ok(BackupOutcome::Ready) => Ok(()),
             Ok(BackupOutcome::Damaged { reason, .. }) => failed(reason, true),
@@ -45,6 +47,7 @@ pub(crate) fn carry_out(api: &Arc<Api>, order: PruneOrder) -> smol::Task<()> {
         };
         api.replica.report(Input::Pruned {
             repository: order.repository,
+            // Identifies the request, so that a late result is not taken for that of a newer one.
             round: order.round,
             outcome,
         });

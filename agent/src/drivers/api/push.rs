@@ -287,8 +287,8 @@ impl Push {
     /// Stores the image from `archive` on this node, by piping it to the child process that parses
     /// it.
     ///
-    /// `readable_images` are the related images: those that the sender is allowed to read, and
-    /// whose layers the archive may therefore omit. `None` allows the layers of any stored image.
+    /// The archive may omit layers that this node has already, but only those of `readable_images`,
+    /// which the sender is allowed to read. `None` allows the layers of any stored image.
     async fn receive(
         &self,
         mut archive: Replies<Vec<u8>>,
@@ -315,8 +315,8 @@ impl Push {
             pending().await
         };
 
-        // `self.joins` lists stored images for other CPU architectures, which are combined with
-        // this one into a multi-platform image.
+        // `take` imports the archive. `self.joins` may list builds of the same image for other CPU
+        // architectures, which are then combined with this one into a multi-platform image.
         let import = async {
             self.api
                 .images

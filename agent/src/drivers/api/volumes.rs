@@ -2,7 +2,8 @@
 //! new data, and deletes data. A manager forwards a request to the node that holds the volume. In
 //! such a request (`VolumeAsk`), the field `work` names the operation.
 //!
-//! The *trash* (`given_up_volumes`) holds volumes that no service can use, such as removed ones.
+//! The *trash* holds the volumes that no service can use, such as removed ones. The cluster's
+//! status lists them as `given_up_volumes`.
 
 pub use super::copies::VolumeReplies;
 
@@ -126,6 +127,7 @@ pub(super) async fn serve_locally(
 ) -> Result<VolumeReplies, Status> {
     let request = read_first_message(&mut input).await?;
     let pieces = forward_to_channel(api, input);
+    // The module `copies` handles backups, and `WORKS` lists the names of its operations.
     let is_about_backups = copies::WORKS.contains(&request.work.as_str());
     if is_about_backups {
         return copies::serve_locally(api, request, pieces).await;
@@ -134,16 +136,17 @@ pub(super) async fn serve_locally(
     if request.work == FILES {
         return files::serve_locally(api, request, pieces).await;
     }
-    // The other operations measure, fill or delete a whole volume, or open or close its disk.
+    // The runner does the rest: it measures, fills or deletes a whole volume, or prepares or
+    // releases the cloud disk that holds it.
     let data = call_runner(api.clone(), request, pieces).await?;
     Ok(Box::pin(stream::once(Ok(output(Out::Data(data))))))
 }
 
-/// Tells `node` to delete data, in the background, and reports the result to this node's cluster
-/// logic as `VolumeDeleted`.
+/// Tells `node` (its id and address) to delete data for good, in the background, and reports the
+/// result to this node's cluster logic as `VolumeDeleted`.
 ///
-/// - With a `name`, deletes the volume `number`. A removed volume first spends days in the trash.
-/// - Without a `name`, deletes the backup repository `number`, which may be in a custom `folder`.
+/// With a `name`, `number` identifies a volume whose time in the trash is over. Without a `name`,
+/// it identifies a backup repository, which may be in a custom `folder`.
 pub fn delete(
     api: &Arc<Api>,
     node: (NodeId, String),
@@ -184,8 +187,10 @@ pub(crate) fn order_disk(api: &Arc<Api>, id: u64, node: (NodeId, String), order:
     let spawner = api.peers.spawner().clone();
     let work = async move {
         let DiskOrder { name, number, id: disk_id, generation, opens, may_format } = order;
-        // The node rejects an order whose generation is outdated.
+        // `disk_id` identifies the cloud disk. The node rejects an order whose generation is
+        // outdated; the protobuf field for that is `turn`.
         let disk = Some(v1::DiskOrder { id: disk_id, turn: generation, opens, may_format });
+        // `work: DISK` selects the operation that the node carries out.
         let request = v1::VolumeAsk { name, number, work: DISK.into(), disk, ..Default::default() };
         let outcome = match on_node(api.clone(), node, request, no_input()).await {
             Ok(_) => ProviderResult::Disk(DiskAnswer::Changed(if opens {
@@ -430,7 +435,8 @@ async fn until_usable(
     number: u64,
 ) -> Result<(), Status> {
     for _ in 0..DISK_WAIT_S {
-        // The volume stays in the trash until its import is complete.
+        // No service may use a volume during its import. So it is created in the list of unusable
+        // volumes (the trash), and leaves that list when the import is complete.
         let new_volume = status.given_up_volumes.iter().find(|volume| volume.number == number);
         let new_volume = new_volume
             .ok_or_else(|| refuse("not_found", "the new volume was deleted meanwhile"))?;

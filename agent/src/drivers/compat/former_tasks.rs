@@ -18,10 +18,12 @@ use std::{
 const FORMER_PATIENCE: Duration = Duration::from_secs(10);
 const FORMER_AGAIN: Duration = Duration::from_secs(5);
 
-/// Ends the tasks that an earlier release started. In that release the daemon, not the service
-/// manager, started the runner, so these tasks still run with the daemon's rights.
+/// Stops the tasks that an earlier release started, and deletes their files in the folder `tasks`,
+/// except for volumes. In that release the daemon, not the service manager, started the runner, so
+/// these tasks still run with the daemon's rights.
 #[allow(clippy::disallowed_methods, reason = "deletes on a helper thread")]
 pub(crate) async fn end(tasks: PathBuf) {
+    // One attempt, which blocks.
     let end = move || {
         if !tasks.exists() {
             return Ok(());
@@ -32,10 +34,12 @@ pub(crate) async fn end(tasks: PathBuf) {
                  service with its own user"
             );
         }
+        // Stop the tasks, and wait up to `FORMER_PATIENCE` (10 s) for them to exit.
         end_recorded(&tasks, FORMER_PATIENCE)?;
         delete_except_volumes(&tasks)
     };
-    // Retry until this succeeds: the tasks' new copies must not run alongside the old ones.
+    // Retry after a pause until this succeeds: the tasks' new copies must not run alongside the old
+    // ones.
     while let Err(error) = helpers::unblock(end.clone()).await {
         log::error!("cannot stop the tasks that an earlier release has started: {error}");
         async_io::Timer::after(FORMER_AGAIN).await;

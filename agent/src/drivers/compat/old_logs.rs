@@ -1,16 +1,15 @@
-//! The release 69c97c8 kept logs next to the tasks' records (`tasks/<number>/log`). This module
-//! moves them to the log folder.
+//! Migrates logs after an upgrade from an early release (commit 69c97c8), which kept each task's
+//! log in `tasks/<number>/log`. Logs now have their own folder.
 //!
-//! A task started by that release writes to its log directly. The task has the file open, so it
-//! keeps writing to the file after the move.
+//! A task that is still running has its log open, so it keeps writing to the file after the move.
 
 #![allow(clippy::disallowed_methods, reason = "runs before the node serves")]
 
 use disco_runner::{record, task_logs::folder_name};
 use std::{fs, io, path::Path};
 
-/// Moves the log of each task that has a record, and the logs in `tasks/forgotten`.
-/// `tasks`: the folder with the records; `logs`: the one with the logs.
+/// Moves all logs from their old places under `tasks` to the folder `logs`. The logs of tasks that
+/// no longer exist are in `tasks/forgotten`, and are moved too.
 ///
 /// # Errors
 /// A folder cannot be made, or a file cannot be moved.

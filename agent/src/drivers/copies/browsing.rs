@@ -39,9 +39,9 @@ use std::{
 /// If memory runs out, this process goes first.
 const OOM_SCORE: i32 = 1000;
 
-/// Runs `discod __browse`, the child process that reads a volume's backup for `disco cp`. It gets
-/// its instructions and the repository's files over the socket on standard input, and writes the
-/// results to descriptor 3.
+/// Runs `discod __browse`, the child process that reads a volume's backup for `disco cp`. It has
+/// two sockets to the daemon. `repository_socket` (standard input) brings the instructions and the
+/// repository's files, and `daemon` (descriptor 3) takes the results.
 pub(crate) fn main() -> ExitCode {
     syscall::tune_memory();
     let _ = syscall::set_oom_score(OOM_SCORE);
@@ -70,14 +70,18 @@ pub(crate) fn main() -> ExitCode {
         None => send_snapshots(&daemon, &mut files, &secret, &snapshot).map(|()| 0),
     };
 
-    // Tell the daemon that the repository is no longer needed, so that it is unlocked.
+    // End the session on the repository's socket, so that the repository is unlocked. This says
+    // `Ready` even after an error, because the actual result goes over the other socket.
     let _ = send(&mut files.stream, &FromChild::Finished(BackupOutcome::Ready));
     transfer::finish(&daemon, result);
     ExitCode::SUCCESS
 }
 
-/// Sends `daemon` the contents or the listing of the path that `work` selects in the backup
-/// `snapshot`. Returns the number of skipped files, which is always 0 for a backup.
+/// Sends `daemon` the contents or the listing (see `work.action`) of `work.path` in the backup
+/// `snapshot`. `files` is the repository, and `secret` its key.
+///
+/// Returns 0. The number counts skipped files, as in `disco cp` from a task, but none are skipped
+/// here.
 fn send_files(
     daemon: &UnixStream,
     files: &mut RemoteRepository,
@@ -91,7 +95,8 @@ fn send_files(
         Selection { snapshot, folder: SNAPSHOT_DATA_FOLDER, path, follows_link: work.follows_link };
     let selected_name = name_of(path);
 
-    // `transfer::send_files` provides `send_entry`, which sends one archive entry to the daemon.
+    // `transfer::send_files` is the generic sender of `disco cp`. It calls this closure to produce
+    // the files, and `send_entry` sends one of them to the daemon.
     transfer::send_files(daemon, work.action, |send_entry| {
         // Walk the selected files in the backup, and send each one.
         let result = disco_copies::browse(files, secret, selection, &mut |file, content| {

@@ -38,7 +38,8 @@ pub(crate) struct BucketFiles {
 }
 
 impl BucketFiles {
-    /// Opens a repository in a bucket. `spool` is a folder for files that are waiting to be
+    /// Opens a repository in a bucket. `folder` is its full location: the S3 endpoint, the region,
+    /// and a path of the form `BUCKET/PREFIX`. `spool` is a folder for files that are waiting to be
     /// uploaded.
     ///
     /// # Errors
@@ -59,7 +60,7 @@ impl BucketFiles {
                 Client::builder(&folder.region).build().map_err(io::Error::other)?,
             )
         } else {
-            // `folder.key` is the name of the secret that holds the credentials.
+            // `credentials` is the value of a secret, and `folder.key` is that secret's name.
             let format_error = || {
                 io::Error::other(format!(
                     "the secret `{}` must be ACCESS_KEY_ID:SECRET_ACCESS_KEY",
@@ -74,7 +75,7 @@ impl BucketFiles {
                 Credentials::new(id.trim(), secret.trim(), None),
             )
         };
-        // Each connection gets a pacer, which regulates its speed.
+        // `watching` gives each of the client's connections a pacer, which regulates its speed.
         Ok(BucketFiles { s3: s3.watching(blocking_pacer), prefix: format!("{prefix}/"), spool })
     }
 

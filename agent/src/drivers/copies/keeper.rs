@@ -272,11 +272,13 @@ fn answer(
             let length_max =
                 if name.starts_with("data/") { u32::MAX.into() } else { GET_BYTES_MAX };
             // Never overwrite an existing file, so that even the node that holds the volume cannot
-            // damage earlier backups.
+            // damage earlier backups. `protects` returns true for a file that exists and must be
+            // kept.
             let stored = match files.protects(&name) {
                 Err(error) => Err(error),
                 // The file exists, so skip the write and report success.
                 Ok(true) => Ok(()),
+                // Pruning may use all the free space, because it frees more than it writes.
                 _ if length <= length_max => has_room(files, is_pruning, length)
                     .and_then(|()| files.put(&name, length, &mut content)),
                 _ => Err(io::Error::new(

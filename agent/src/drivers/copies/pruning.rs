@@ -1,8 +1,8 @@
 //! The hidden command `discod __prune`, which deletes old backups from a repository. Standard input
 //! is a socket over which it reaches the repository's files.
 //!
-//! The leader runs it, without privileges. The node of a volume may only add files, so that a
-//! hijacked one cannot delete its backups.
+//! The leader runs it, without privileges. The node that holds a volume may only add files to the
+//! repository, so that an attacker on that node cannot delete the backups.
 
 use disco_copies::{Error, ExpiredSnapshots, RepositorySecret};
 use disco_model::{
@@ -52,10 +52,11 @@ pub(crate) fn main() -> ExitCode {
     let expired = expired_snapshots(&retention);
     // Pruning rewrites partly used pack files, and the free space limits how many at a time.
     let free_bytes = |files: &mut RemoteRepository| files.free_bytes().unwrap_or(0);
+    // Backups and restores use the same outcome type. `Ready` means success.
     let outcome = match disco_copies::prune(&mut files, &secret, expired, free_bytes) {
         Ok(_) => BackupOutcome::Ready,
         Err(error @ Error::Damaged { .. }) => {
-            // `is_filled` would mean that a volume was partly restored, which pruning never does.
+            // `is_filled` matters only for restores.
             BackupOutcome::Damaged { reason: with_causes(&error), is_filled: false }
         }
         Err(error) => BackupOutcome::Failed(with_causes(&error)),

@@ -1,7 +1,6 @@
 //! Sets DNS records for the cluster's public names. Amazon's Route 53 is built in. For any other
-//! DNS service, this module calls JavaScript functions. The user defines them either in the
-//! configuration script, cluster.js, or in the cloud script: the plugin through which the cluster
-//! launches machines at a hosting company.
+//! DNS service, this module calls JavaScript functions that the user supplies. They are either in
+//! the configuration script, cluster.js, or in the *cloud script*, a plugin for a hosting company.
 
 mod route53;
 
@@ -56,6 +55,7 @@ pub type ScriptEvaluator<'a> = &'a dyn Fn(String) -> Result<(), String>;
 /// # Errors
 /// Why the records could not be set.
 pub fn carry_out(call: &DnsCall, evaluate: ScriptEvaluator) -> Result<(), DnsError> {
+    // `access` says which DNS provider to use, and how to reach it.
     let DnsCall { access, name, addresses } = call;
     match access.provider {
         // The user manages the DNS records by hand.
@@ -68,6 +68,7 @@ pub fn carry_out(call: &DnsCall, evaluate: ScriptEvaluator) -> Result<(), DnsErr
             name,
             addresses.iter().map(IpAddr::to_string).collect(),
         ),
+        // The user's cluster.js has its own function for this.
         DnsProvider::Script => {
             let addresses: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
             evaluate(format!("cluster.set_addresses({}, {})", json!(name), json!(addresses)))
@@ -97,6 +98,7 @@ pub fn set_text(
             let texts = if should_exist { vec![text.to_owned()] } else { Vec::new() };
             call_cloud_script(access, "set_text", name, texts)
         }
+        // The user's cluster.js has its own function for this.
         DnsProvider::Script => {
             let texts = if should_exist { vec![text] } else { Vec::new() };
             evaluate(format!("cluster.set_text({}, {})", json!(name), json!(texts)))

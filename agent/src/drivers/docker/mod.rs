@@ -68,8 +68,10 @@ struct KnownContainers {
 }
 
 impl DockerWatch {
-    /// Creates a watcher for the Docker daemon at `socket`. `runner` is the socket of a runner that
-    /// has more rights than this process, if there is one.
+    /// Creates a watcher for the Docker daemon at `socket`.
+    ///
+    /// The runner is the process that runs the cluster's own containers. If it has more privileges
+    /// than this process, `runner` is its socket, and it contacts Docker on the watcher's behalf.
     pub(crate) fn new(
         socket: PathBuf,
         runner: Option<PathBuf>,

@@ -29,8 +29,8 @@ struct Mount<'a> {
 
 /// Lists the containers on this machine with their writable mounts, by reading /proc, so that it
 /// works for any container engine. Leaves out the tasks of `cluster`, and the containers with
-/// `docker_ids`, which Docker has already described. `runner` is the folder with this node's task
-/// records.
+/// `docker_ids`, which Docker has already described. `runner` is the folder in which this node
+/// keeps a record, with the pid, of each of its tasks.
 pub(super) fn other_containers(
     runner: &Path,
     cluster: &str,
@@ -41,9 +41,9 @@ pub(super) fn other_containers(
     let host_mounts = parse(&host_mounts);
     let mut others = namespaces()?;
 
-    // The tasks of `cluster` normally show its id in their mounts. Tasks from old releases (up to
-    // commit 88f832cc) do not, so exclude them by their recorded pids. Several nodes can share this
-    // machine, each with its own folder of records.
+    // `container`, below, recognizes the cluster's tasks by the cluster's id in their mounts. Tasks
+    // from old releases lack that id, so exclude them here by their recorded pids. Several nodes
+    // can share this machine, and `runners_of_cluster` lists the record folders of all of them.
     for task in runners_of_cluster(runner).iter().flat_map(|it| record::all_in(it)).flatten() {
         if disco_os::syscall::process_started(task.pid) == Some(task.started)
             && let Some(namespace) = namespace_of(task.pid)

@@ -29,17 +29,20 @@ impl Requests {
     /// call `advance` once they are delivered.
     pub(super) fn batch(&self) -> Vec<LogLine> {
         let mut lines = Vec::new();
+        // The filter selects the service's requests that come after the last delivered one.
         let mut filter = self.wanted.clone();
         loop {
             let mut batch = block_on(self.ingress.requests(filter.clone()));
             for request in &batch.requests {
-                // The ingress may have dropped requests before they were read. Lost log output is
-                // reported in bytes, so estimate their size, and attach it to the first line.
+                // `missed` counts requests that the ingress dropped before they were read. The
+                // first line reports that loss. Losses are counted in bytes, so assume `LINE_BYTES`
+                // per request.
                 let lost_bytes = std::mem::take(&mut batch.missed) * LINE_BYTES;
                 lines.push(self.line(request, lost_bytes));
             }
             match lines.last() {
-                // Get the next page. In these lines, `end` is the number of the request.
+                // Get the next page. A line's `end` is its position in its log, which for the
+                // request log is the request's number.
                 Some(last) if batch.has_more && lines.len() < BATCH_LINES => {
                     filter.after = last.end
                 }

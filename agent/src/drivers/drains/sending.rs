@@ -101,20 +101,21 @@ impl DrainSender {
         }
     }
 
-    /// Applies a new order, which says where to send the service's logs and from which tasks.
-    /// `None` means that this node has nothing more to send for the service, except what is already
-    /// queued.
+    /// Applies a new configuration (`order`): where to send the service's logs, and from which
+    /// tasks. `None` withdraws the configuration, but lines that are already queued are still sent.
     pub(super) fn handle_order(&mut self, order: Option<DrainOrder>) {
         match order {
             Some(order) if order != self.order => {
-                // Remember to open the log files of these tasks. The set is `None` until the log
-                // folder is first scanned, and that scan finds the files of all tasks anyway.
+                // Note these tasks, so that their log files are searched for. Before the first scan
+                // of the log folder, there is no such set, because that scan finds all files
+                // anyway.
                 if let Some(tasks) = &mut self.tasks_without_queue {
                     tasks.extend(&order.tasks);
                 }
                 // Reconnect, because the receiver may have changed.
                 (self.order, self.connection) = (order, None);
             }
+            // Stop taking new lines, but keep the receiver's address for the queued ones.
             None if self.has_log_sources() => {
                 self.order.tasks = Default::default();
                 self.order.has_requests = false;
@@ -204,8 +205,8 @@ impl DrainSender {
     /// Brings the send queues (one per task log) up to date: opens new logs, checks each for new or
     /// lost output, and removes the queues of ended tasks once they are empty.
     fn update_queues(&mut self) -> io::Result<()> {
-        // The order lists the current tasks. So any task that it does not list ended at least this
-        // long ago.
+        // `self.order` lists the running tasks, and has not changed for `order_age`. So a task that
+        // is missing from it ended at least `order_age` ago.
         let order_age = self.order_changed_at.elapsed();
         self.find_logs()?;
         let mut lost_bytes = 0;
@@ -223,7 +224,9 @@ impl DrainSender {
         // Forget ended tasks, but only after a delay, because their last output may still be on its
         // way to the log.
         if order_age > FINAL_OUTPUT_DELAY {
-            // Stop searching for the log files of ended tasks, and drop their empty queues.
+            // `tasks_without_queue` has the tasks whose log files are still being searched for
+            // (`None` before the first search). Remove the ended tasks from it, and drop their
+            // empty queues.
             if let Some(tasks) = &mut self.tasks_without_queue {
                 tasks.retain(|number| self.order.tasks.contains(number));
             }
@@ -232,9 +235,8 @@ impl DrainSender {
             });
         }
 
-        // Clear the last send error once nothing is left to send. Keep it if lines were dropped,
-        // because it explains why. Also keep it if the HTTP request log is sent, which has no queue
-        // here and so may still have something waiting.
+        // Clear the last send error once it no longer matters: no lines were lost, and none are
+        // waiting. The HTTP request log has no queue here, so assume that it has lines waiting.
         let sends_request_log = self.order.has_requests;
         if self.dropped.is_none()
             && !sends_request_log
@@ -318,11 +320,13 @@ impl DrainSender {
     }
 
     /// Sends `lines` of `task` to the external receiver, by syslog or HTTP. Connects first if there
-    /// is no usable connection.
+    /// is no usable connection. Returns `Posted::Taken` if the receiver has accepted the lines.
     fn send(&mut self, task: TaskNumber, lines: &[LogLine]) -> io::Result<Posted> {
         self.connection.take_if(|connection| {
             if let Connection::Syslog(syslog) = connection { syslog.is_closed() } else { false }
         });
+        // `drain` has the user's settings. `drain.to` gives the receiver's URL, possibly by naming
+        // a secret, and `self.order.text` returns the actual value.
         let drain = &self.order.drain;
         let connection = match &mut self.connection {
             Some(connection) => connection,

@@ -120,10 +120,14 @@ impl BlobStore {
     /// # Errors
     /// There is not enough room.
     pub(crate) fn check_space(&self, bytes: u64) -> Result<(), ImageStoreError> {
+        // Two measures are used. `free_mib` is the disk's free space (converted from bytes), which
+        // shows whether a cleanup makes progress. `room` is how many more bytes images may take.
         let free_mib = || free_space::size(&self.blobs).map_or(0, |(_, free_mib)| free_mib >> 20);
         let mut available_bytes = self.room()?;
         let mut most_free_mib = free_mib();
         let mut grown_at = Instant::now();
+        // `asks_for_room` is an optional callback that wakes the disk cleaner. Give up when the
+        // free space has not grown for `ROOM_GROWS_WITHIN`.
         while let Some(request_space) = self.asks_for_room.as_ref()
             && available_bytes < bytes
             && grown_at.elapsed() < ROOM_GROWS_WITHIN
@@ -285,8 +289,9 @@ impl BlobStore {
     /// Deletes all records, blobs and proofs, except those that `images` need and those that have
     /// arrived since `new_since`.
     ///
-    /// `is_unpacked` says whether a remaining image must also stay unpacked. Returns the layer
-    /// digests of those images.
+    /// The predicate `is_unpacked` selects the remaining images that are also needed in unpacked
+    /// form. Returns the layer digests of the selected images, so that the caller can keep these
+    /// layers.
     ///
     /// # Errors
     /// Some files cannot be deleted.

@@ -2,8 +2,8 @@
 //! importing an image, and then exits. It is a separate process because TLS and JSON need memory
 //! that the daemon would not release afterwards.
 //!
-//! An *origin* is a repository, like `ghcr.io/acme/app`. A *proof* records that an origin has a
-//! blob. Stored blobs are reused only with a proof, so a digest alone unlocks no private image.
+//! A stored blob is reused for a repository (*origin*) only if a marker file (*proof*) says that
+//! this repository has it. Otherwise, knowing a digest would be enough to get a private image.
 
 #![allow(clippy::disallowed_methods, reason = "runs in a child process")]
 
@@ -68,6 +68,8 @@ pub fn main() -> ExitCode {
     if end_with_the_daemon(&socket).is_err() {
         return ExitCode::FAILURE;
     }
+    // The shared state for progress reports: the socket with the time of the last report, and how
+    // much of the work is done.
     let daemon = Arc::new(Daemon {
         socket: Mutex::new((socket, Instant::now())),
         done: AtomicU64::new(0),
@@ -175,8 +177,9 @@ impl Job {
                         .map(FetchReport::Platforms)
                 })
             }
-            // Import an archive, and report the digest of its image. The image is combined with the
-            // stored images in `other_platforms`, and may reuse the blobs of `reusable_images`.
+            // Import an archive from standard input, and report its image's digest.
+            // `other_platforms` are builds for other CPUs, with which it forms one multi-platform
+            // image. The archive may omit blobs that `reusable_images` already have.
             FetchWork::Import { name, joins: other_platforms, readable: reusable_images } => {
                 archive::read(
                     io::stdin().lock(),
@@ -187,7 +190,8 @@ impl Job {
                 )
                 .map(FetchReport::Resolved)
             }
-            // Parse the JSON documents of an image that the daemon has copied from another node.
+            // The daemon has copied an image's manifest and configuration from another node. Parse
+            // them, and store the result.
             FetchWork::Read { digest } => {
                 self.store.parse_and_store_record(&digest).map(|_| FetchReport::Done)
             }
@@ -290,7 +294,10 @@ impl Job {
             return Ok(digest);
         }
         let reference = name.reference();
+        // Remembers whether the last attempt failed because of the login, to classify the error
+        // below.
         let is_login_refused = Cell::new(false);
+        // Run the closure against each mirror and then the registry, until one succeeds.
         let result = self.ask_sources(name, query.login.clone(), |job, registry| {
             let digest = job.retry(|| {
                 let hash_manifest = || registry.manifest(&reference).map(|json| digest_of(&json));
@@ -300,8 +307,9 @@ impl Job {
                 result
             })?;
             if query.wants_documents {
-                // Cache the image's manifest and configuration. Ignore a failure: whoever needs
-                // them later tries again and reports it.
+                // Call `config_of` only to get the image's manifest and configuration into the
+                // cache. Do not retry (`patience` is the time for retries), and ignore a failure:
+                // whoever needs them later tries again.
                 let job_without_retries = Job { patience: Duration::ZERO, ..job.clone() };
                 let _ =
                     config_of(digest, |document| job_without_retries.document(&registry, document));

@@ -259,14 +259,15 @@ impl Images {
         names.into_iter().zip(answers).collect()
     }
 
-    /// Returns an image's configuration, in which at least `volumes` and `port` are set.
+    /// Finds out which volumes (`VOLUME`) and which port (`EXPOSE`) an image declares. The other
+    /// fields of the returned configuration may be empty.
     ///
     /// `is_pushed` means that a user has uploaded the image to the cluster. No registry can
     /// describe such an image, so it is fetched in full. For other images, no layers are
     /// downloaded.
     ///
-    /// A stored record is used if `is_record_sufficient` accepts it; one from an earlier release
-    /// may lack fields.
+    /// The node may have the image's parsed configuration (its record) already. That is used if
+    /// `is_record_sufficient` accepts it; a record from an earlier release may lack fields.
     ///
     /// # Errors
     /// The image cannot be fetched, or its registry does not describe it.
@@ -290,7 +291,7 @@ impl Images {
             return self.fetch(image, None, |_| {}).await;
         }
 
-        // Ask the registry only for the volumes and the port that the image declares.
+        // Have a child process ask the registry. `FetchWork::Volumes` returns the port too.
         let work = FetchWork::Volumes { name: image.name.clone(), digest, login };
         match self.child(RESOLVE_RETRY_LIMIT, work, |_percent| {}).await? {
             FetchReport::Volumes(volumes, port) => {
@@ -424,7 +425,8 @@ impl Images {
         let unpack = async |_: &Transfer| match missing().await? {
             missing if missing.is_empty() => Ok(()),
             missing => {
-                // `layers` are the digests of the uncompressed layers, and `blobs` their archives.
+                // Each layer has two digests: `layers` are those of the uncompressed contents, and
+                // `blobs` are the compressed files in the store.
                 let layers = record.config.layers.clone();
                 let blobs = record.layers.clone();
                 let work = FetchWork::Unpack {
@@ -436,8 +438,8 @@ impl Images {
                 self.child(FETCH_RETRY_LIMIT, work, &progress).await.map(drop)
             }
         };
-        // Waiting callers share an error if they name the same origin (repository). Unpacking does
-        // not depend on the origin.
+        // The lock passes a failure on to waiting callers that use the same repository. An
+        // unpacking error concerns them all, so use the placeholder `ANY_ORIGIN`.
         self.with_image_lock(digest, ANY_ORIGIN, &progress, unpack).await
     }
 

@@ -1,9 +1,9 @@
 //! Gets images from other nodes of the cluster. A node tries this before it asks a registry. It
 //! verifies the digests of everything that it receives.
 //!
-//! An image's *origin* is the repository in its name, like `ghcr.io/acme/app`. A node hands out an
-//! image only if it knows that the requested origin has it, so that a digest alone unlocks no
-//! private image. `ANY_ORIGIN` skips that check. A *pushed* image is one that a user has uploaded.
+//! Knowing a digest must not be enough to get a private image. So a request also names the image's
+//! repository (its *origin*), and the serving node checks that the image belongs to it.
+//! `ANY_ORIGIN` skips the check, for images that the cluster itself has chosen.
 
 use super::{
     ANY_ORIGIN, Images, blobs::PartialBlob, error::ImageStoreError, manifest::Blob,
@@ -205,6 +205,7 @@ impl Images {
             if is_stored {
                 return Ok(());
             }
+            // Get the list of the image's manifests and configuration, and then copy all its files.
             let reply = source.documents().await.map_err(|status| status.message().to_owned())?;
             self.copy_files(&source, &reply.documents, digest, &progress).await
         };
@@ -228,9 +229,9 @@ impl Images {
         self.copy_documents(&source, &reply.documents, digest).await
     }
 
-    /// Copies the JSON `documents` (digests and sizes) of the image `digest` from another node, and
-    /// has a child process parse them into the image's record. The list is untrusted, so its length
-    /// and sizes are checked first.
+    /// Copies the manifests and the configuration of the image `digest` from another node, and has
+    /// a child process parse and store them. `documents` lists their digests and sizes. The list is
+    /// untrusted, so its length and sizes are checked first.
     async fn copy_documents(
         &self,
         source: &ImageSource,
@@ -248,7 +249,7 @@ impl Images {
         for &(document, bytes) in documents {
             self.copy_file(source, Blob { digest: document, bytes }, &|_| {}).await?;
         }
-        // The duration is for retrying network failures. Parsing needs no network.
+        // `FetchWork::Read` parses local files, so it gets zero time for retrying network errors.
         self.child(Duration::ZERO, FetchWork::Read { digest }, |_| {}).await?;
         Ok(())
     }

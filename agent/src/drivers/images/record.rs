@@ -66,10 +66,11 @@ impl ImageRecord {
     ) -> Result<ImageRecord, ImageStoreError> {
         let json = read(Document::Manifest(digest))?;
 
-        // A bundle is a multi-platform index that the cluster has made itself, from at most
-        // `PARTS_MAX` images. A node cannot get these images from a registry later, so the record
-        // lists the files of all architectures. For any other image, it lists only those for this
-        // node.
+        // An index lists one image per platform (`choices`). For a registry's index, only this
+        // node's platform is recorded, and it is an error if that is missing.
+        //
+        // A bundle is an index that the cluster has made itself, from up to `PARTS_MAX` pushed
+        // images. No registry has those, so the record must list the files of all platforms.
         let choices = match parse(&json)? {
             Manifest::Index(choices)
                 if is_bundle(&json) && (1..=PARTS_MAX).contains(&choices.len()) =>
@@ -81,6 +82,7 @@ impl ImageRecord {
                 return ImageRecord::read_one(digest, allows_any_platform, &mut read);
             }
         };
+        // This is a bundle, so accept images for other processors than this node's.
         let allows_any_platform = true;
         let local_choice = choose(&choices, &Platform::here()).unwrap_or(&choices[0]);
         let mut record =

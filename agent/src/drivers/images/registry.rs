@@ -225,6 +225,7 @@ impl Registry {
         // Without a stored login, only Amazon ECR gets credentials: a token for this machine's
         // role.
         let Some(RegistryLogin { user, password }) = &self.login else {
+            // `name.registry` is the registry as it is written in the image's name.
             if host != self.name.registry {
                 return Ok(None);
             }
@@ -233,10 +234,11 @@ impl Registry {
                 .map(|region| Ok(format!("Basic {}", ecr::token(host, region)?)))
                 .transpose();
         };
-        // `host()` is the registry's real server, such as `registry-1.docker.io` for `docker.io`.
+        // `name.host()` is the server to contact for that registry. It can differ from the name:
+        // `docker.io` is served by `registry-1.docker.io`.
         let is_registry = host == self.name.host();
-        // If the registry redirects requests for manifests to `host`, that host acts as the
-        // registry.
+        // A host to which the registry redirects manifest requests acts as the registry, and gets
+        // the login too. `serves_manifest` sends a HEAD request to find that out.
         let gets_login =
             is_registry || path.starts_with("manifests/") || self.serves_manifest(host)?;
         Ok(gets_login.then(|| format!("Basic {}", BASE64.encode(format!("{user}:{password}")))))

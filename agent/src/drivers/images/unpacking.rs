@@ -104,9 +104,10 @@ fn try_unpack(
     }
 }
 
-/// Ensures that the runner has the layer `digest`, and that `blob` unpacks to it. `below` lists the
-/// layers underneath. If the runner already has the layer from another image, it would not read the
-/// blob, so the blob is verified here.
+/// Ensures that the runner has the layer whose uncompressed content has the hash `digest` (its diff
+/// ID), and that the compressed `blob` really unpacks to it. `below` lists the layers underneath.
+///
+/// Returns `None` if the runner closed the connection without an answer.
 #[allow(clippy::disallowed_methods, reason = "runs in a child process")]
 pub(super) fn provide(
     store: &BlobStore,
@@ -117,9 +118,11 @@ pub(super) fn provide(
 ) -> io::Result<Option<LayerAnswer>> {
     let lock = store.lock_layer(&digest)?;
     if !has_layer(runner, digest)? {
+        // Send the blob to the runner, which unpacks and verifies it.
         return hand_over(store, runner, blob, digest, below, || true);
     }
     drop(lock);
+    // The runner has the layer from another image, and would not read this blob. Verify it here.
     if store.is_known_to_unpack(&blob.digest, digest) {
         return Ok(Some(LayerAnswer::Unpacked));
     }

@@ -4,8 +4,8 @@
 //!
 //! Such a node keeps a stream open to each manager. When a manager needs a connection, it sends a
 //! request on that stream, and the node opens a new connection to the manager (a callback, see
-//! `proto::Callbacks`). Raft messages and the reachability test never use callbacks. So the node
-//! keeps the state `unreachable` and is never made a manager.
+//! `proto::Callbacks`). Raft messages and the reachability test never use callbacks. So the cluster
+//! still lists the node as unreachable, and never makes it a manager.
 
 use super::Peers;
 use async_channel::{Receiver, Sender};
@@ -91,8 +91,8 @@ impl Peers {
         reports: &Channel,
         reply: &v1::ReportReply,
     ) {
-        // `calls_back` means that the leader needs the streams. Keep them for a while after the
-        // last such reply, to bridge a change of leader.
+        // The leader sets `calls_back` while it cannot connect to this node. Remember when it last
+        // did so, and keep the streams for a while after that, to bridge a change of leader.
         let mut last_needed_at = locked(&self.0.callbacks.asked);
         *last_needed_at = if reply.calls_back {
             Some(Instant::now())
@@ -100,6 +100,7 @@ impl Peers {
             last_needed_at.filter(|at| at.elapsed() < KEPT_FOR)
         };
 
+        // List the other managers that need a stream. The list is empty if no streams are needed.
         let managers = if last_needed_at.is_some() {
             from_proto::peers(reply.managers.clone()).unwrap_or_default()
         } else {
@@ -111,6 +112,7 @@ impl Peers {
             .map(|manager| (manager.node, manager.address));
         let managers: Vec<(NodeId, String)> = others.collect();
 
+        // Close the streams that are not needed or have ended, and open the missing ones.
         let mut streams = locked(&self.0.callbacks.managers);
         streams.retain(|manager, task| managers.contains(manager) && !task.is_finished());
         for (manager, address) in managers {

@@ -79,7 +79,8 @@ impl PeerLink {
     /// Queues Raft `messages` for the member `to`, in batches that each fit into one gRPC message.
     /// Returns `false` if the queue was full and some were dropped.
     ///
-    /// Each batch also carries `clocks`: this node's times, and a few facts about its health.
+    /// Each batch also carries `clocks`. Despite its name, that holds facts about this node's
+    /// health and state as well as its times.
     pub(super) fn push(&self, to: MemberId, messages: Vec<Vec<u8>>, clocks: ClockReadings) -> bool {
         let mut all_queued = true;
         let new_batch = || RaftBatch {
@@ -90,6 +91,7 @@ impl PeerLink {
             boot: clocks.boot,
             // Whether this node is about to leave.
             departs: clocks.is_departing,
+            // The cluster's common time if this node is the leader, and otherwise 0.
             cluster_ms: clocks.cluster_ms,
             // How long its slowest disk write of the last minute took.
             disk_slowest_ms: clocks.disk_slowest_ms,

@@ -53,6 +53,7 @@ pub(super) async fn send(
         report: report.clone(),
         pending: try_in_order.into_iter().chain(others).rev().collect(),
         tried: Vec::new(),
+        // The result if the leader is never reached. So far, no node has even named a leader.
         fallback: none_of(None),
         certificate_errors: Vec::new(),
     };
@@ -62,6 +63,7 @@ pub(super) async fn send(
         match ask(peers, &search.report, &ReportTarget { way: target.clone(), known }).await {
             Ok(answer) => {
                 if let Some(answer) = search.accept_or_follow(&target, answer) {
+                    // The certificates work, so reset the warning about rejected ones.
                     peers.note_rejected(false, "");
                     remember_working_address(peers, &search.report, target, &answer);
                     return answer;
@@ -74,13 +76,15 @@ pub(super) async fn send(
             // Another process seems to report with this node's identity.
             Err(status) if code_of(&status) == DOUBLED => {
                 peers.0.replica.report(Input::DuplicateDetected(target.node));
-                // If another node says so, this node may just have a new address. Stop here,
-                // because a second report with `is_duplicate` set would be refused too.
+                // If another node says so, the cause may just be that this node has a new address.
+                // So end this round without setting `is_duplicate`: a report from a new address
+                // with that flag is always refused.
                 let is_other_node = target.node.is_some_and(|node| node != search.report.node);
                 if is_other_node && !search.report.is_duplicate {
                     return search.fallback;
                 }
-                // Continue, so that the leader learns of the duplicate and shows it in the status.
+                // Otherwise mark the report and keep trying, so that the leader learns of the
+                // duplicate and shows it in the status.
                 search.report.is_duplicate = true;
             }
             Err(status) => search.record_failure(peers, &target, &status),
@@ -110,7 +114,8 @@ struct LeaderSearch {
 }
 
 impl LeaderSearch {
-    /// Returns the next address to send the report to, or `None` if the search must give up.
+    /// Returns the next address to try in the search for the leader. Returns `None` if no address
+    /// is left, or too many have been tried.
     async fn next_target(&mut self, peers: &Peers) -> Option<ManagerAddress> {
         while let Some(target) = self.pending.pop()
             && self.tried.len() < TRIES_MAX
@@ -120,6 +125,7 @@ impl LeaderSearch {
             }
 
             // Replace a seed (an address given for joining) by the addresses that it resolves to.
+            // It is `unknown` which nodes are behind them.
             if let Some(addresses) = peers.resolve_seed(&target).await {
                 let of_other_nodes =
                     addresses.into_iter().rev().filter(|address| *address != self.report.address);
@@ -127,8 +133,8 @@ impl LeaderSearch {
                 continue;
             }
 
-            // Skip an address at which the leader recently failed to answer, and use the one that
-            // worked.
+            // A recent report could not reach the leader at this address, but did at another one (a
+            // "detour"). Count this address as failed, and try the other one at once.
             if let Some(instead) = peers.detour_of(&target.address) {
                 self.report.unreachable_managers.push(target.address.clone());
                 self.tried.push(target);
@@ -151,13 +157,13 @@ impl LeaderSearch {
                     other_members.map(|peer| ManagerAddress::to(peer.node, peer.address.clone())),
                 );
             }
-            // It is unknown which node has answered, so take no orders from it. Ask the nodes that
-            // it names directly, which verifies their identity.
+            // The answer names a leader, but came from a bare address whose node was not verified.
+            // Do not act on it. Contact the nodes that it names by their ids, which verifies them.
             Input::ReportAnswered { leader: Some((leader, leader_address)), managers, .. }
                 if target.node.is_none() =>
             {
-                // If the answer names managers, the leader itself has answered. It may be reachable
-                // only at this address, and not at the one that it advertises.
+                // Only the leader names both a leader and managers. In that case, also try it at
+                // this address, because the address that it advertises may be unreachable.
                 let leader_at_target = (!managers.is_empty())
                     .then(|| ManagerAddress::to(leader, target.address.clone()));
                 let managers =
@@ -170,6 +176,7 @@ impl LeaderSearch {
                 if managers.is_empty() =>
             {
                 self.pending.push(ManagerAddress::to(leader, leader_address.clone()));
+                // If the leader turns out to be unreachable, return at least its id and address.
                 self.fallback = none_of(Some((leader, leader_address)));
             }
             answer => return Some(answer),
@@ -189,8 +196,9 @@ impl LeaderSearch {
     }
 }
 
-/// If the leader has sent its `answer` from `target`, but was unreachable at the address that it
-/// advertises, makes the reports of the next `DETOUR_FOR` go to `target`.
+/// Remembers a working address of the leader, if the address that it advertises was unreachable and
+/// it has answered at `target` instead. For a while (`DETOUR_FOR`), reports then go straight to
+/// `target`.
 fn remember_working_address(
     peers: &Peers,
     report: &NodeReport,
@@ -209,8 +217,9 @@ fn remember_working_address(
     }
 }
 
-/// If the error `status` means that the node at `target` is unavailable, tells this node's cluster
-/// logic. If this node sends no Raft messages, a failed report is its only sign of that failure.
+/// Handles a failure to deliver this node's status `report` to `target`. If the error `status`
+/// means that the target is unavailable, tells this node's cluster logic (`replica`). A worker
+/// exchanges no Raft messages, so it has no other way to notice that.
 fn record_if_unreachable(
     peers: &Peers,
     report: &mut NodeReport,
@@ -299,13 +308,14 @@ async fn ask(peers: &Peers, report: &NodeReport, target: &ReportTarget) -> Resul
 
     // `log` has the target's Raft term, its role, and the position at which its log ends.
     let mut log: LogFacts = from_proto::records("log", &reply.log)?;
-    // The target's node id is `None` if only its address is known.
+    // `way` is the target's address and node id. The id is `None` if only the address is known.
     if let Some(node) = target.way.node {
         // Older releases do not set `is_leader`. But only a leader names both leader and managers.
         let is_leader = !reply.leader.is_empty() && !reply.managers.is_empty();
         log.is_leader |= is_leader;
         if is_leader {
-            // If managers cannot connect to this node, let them ask this node to connect to them.
+            // The leader's reply says whether this node is unreachable, as behind NAT. If so, keep
+            // streams open on which the managers can ask this node to connect to them.
             peers.offer_callbacks(report.node, node, &channel, &reply);
         }
         peers.0.replica.report(Input::LogSeen(node, log));

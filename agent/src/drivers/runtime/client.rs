@@ -321,7 +321,7 @@ impl Client {
                 if self.runner_feature_level < RESTART_UPLOADS_FEATURE_LEVEL {
                     order.spec.withhold_restart_uploads();
                 }
-                // Remember what the order withholds, if anything, in order to report it later.
+                // Remember which uploads were left out, if any, so that this can be reported later.
                 self.note_withheld_uploads(order);
             }
             // A lease limits how long a task may keep running if another node could take it over. A
@@ -332,6 +332,7 @@ impl Client {
             }
             _ => {}
         }
+        // To start a container, the runner also needs its image's configuration.
         let image = self.fetches.config_for(&call).await;
         frame::send(writer, &Request::Call { id, call, image }).await
     }
@@ -373,7 +374,8 @@ impl Client {
         loop {
             match replies.recv().await {
                 Err(_) => return false,
-                // The greeting's last message, whose fields say which features the runner has.
+                // The greeting's last message says which features the runner has. Its field names
+                // are historical, so they are bound here to names that give their present meaning.
                 Ok(Reply::AllFound {
                     has_leases,
                     keeps_files: has_newer_options,
@@ -382,8 +384,9 @@ impl Client {
                     self.record_runner_features(feature_level, has_leases, has_newer_options);
                     break;
                 }
-                // One of the runner's tasks. Protect its images from cleanup, and note any uploaded
-                // files that were left out of its order because the runner was too old for them.
+                // One of the runner's tasks. Protect its images from cleanup. The task may have
+                // been started without files that `disco restart` uploaded, because the runner was
+                // too old for them; remember that too.
                 Ok(Reply::Found { order, event }) => {
                     self.fetches.protect_images_of(&order);
                     self.note_withheld_uploads(&order);
@@ -408,9 +411,9 @@ impl Client {
     /// Remembers what the connected runner supports, so that it gets no calls that it would
     /// misread.
     ///
-    /// `feature_level` grows with each release that adds features. Older releases announced theirs
-    /// with flags: `has_leases` for failover, and `has_newer_options` for several features that
-    /// came in one release. A runner without `has_newer_options` counts as old.
+    /// `feature_level` grows with each release that adds features. Two flags are older than that
+    /// number. `has_leases` says that the runner supports failover. A runner without
+    /// `has_newer_options` would ignore some container options and the node's resource limit.
     fn record_runner_features(
         &mut self,
         feature_level: u32,
@@ -422,8 +425,8 @@ impl Client {
         self.fetches.has_old_runner.store(is_old_runner, Ordering::Relaxed);
         self.has_leases = has_leases;
 
-        // `share` is the user's limit on the resources of all tasks together. An old runner cannot
-        // enforce it, so report that the tasks are uncapped.
+        // The user can limit the node's "share": the resources that all tasks together may use. An
+        // old runner cannot enforce that, so report that the limit is not in effect.
         if is_old_runner && self.node.share.is_set() {
             (self.report)(Input::ShareTrouble(ShareProblem { is_uncapped: true, is_full: false }));
         }
@@ -441,6 +444,7 @@ impl Client {
             .collect();
         for number in running {
             match states.get(&number) {
+                // The task still runs, or its container is being set up (`Building`).
                 Some(TaskEvent::Up { .. } | TaskEvent::Building) => {}
                 Some(ended) => self.report_task_event(number, ended.clone()),
                 None => self.report_task_event(number, TaskEvent::Ended(ProcessExit::Unknown)),
@@ -453,8 +457,8 @@ impl Client {
                 states.get(&number).cloned().unwrap_or(TaskEvent::Ended(ProcessExit::Unknown)),
             );
         }
-        // The daemon has already forgotten these tasks, but the previous runner ended before it
-        // deleted their records.
+        // The runner lists tasks that the daemon has already forgotten. It must have restarted
+        // before it deleted their records, so tell it again to forget them.
         let forgotten: Vec<TaskNumber> = states
             .keys()
             .filter(|number| !self.is_running_by_task.contains_key(number))

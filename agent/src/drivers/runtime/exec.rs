@@ -1,6 +1,6 @@
-//! Opens a separate connection to the runner for a single request. The requests are: run a program
-//! in a task's environment (`disco exec`), get the memory and processor time of tasks
-//! (`disco top`), work on a volume, and name the runner's program (`disco upgrade`).
+//! Opens a separate connection to the runner, the process that runs containers, for a single
+//! request: to run a program in a task (`disco exec`), to measure tasks (`disco top`), to work on a
+//! volume, or to get the hash of the runner's binary (`disco upgrade`).
 
 use super::{RunnerLocation, connect::connect, renew};
 use disco_model::{
@@ -285,9 +285,11 @@ impl RunnerHandle {
         size: Option<u64>,
     ) -> io::Result<VolumeConnection> {
         // A runner without tasks may have exited. This first connection starts it if necessary, and
-        // keeps it running while the request is sent over a second connection to its socket.
+        // keeps it running.
         let _keep_running = connect(&self.location, self.node.node).await?;
+        // A plain second connection to the runner's socket carries the request.
         let stream = resident::connect(&self.runner).await?;
+        // The block device that holds all volumes of this node, if one is configured.
         let device = self.node.volumes_device.clone();
         frame::send(
             &mut &stream,

@@ -69,7 +69,9 @@ impl Fetches {
         report: EventCallback,
     ) -> Arc<Fetches> {
         Arc::new(Fetches {
+            // Set if the runner is so old that it would ignore some container options.
             has_old_runner: Default::default(),
+            // Set once all tasks of this node are known, and thus all images that they need.
             knows_tasks: Default::default(),
             is_cleanup_disabled: Default::default(),
             images,
@@ -81,6 +83,7 @@ impl Fetches {
             task_fetches: Default::default(),
             prefetching: Default::default(),
             queued: Default::default(),
+            // Protects images that were fetched in advance from cleanup.
             upcoming_pin: Default::default(),
         })
     }
@@ -101,8 +104,10 @@ impl Fetches {
 
     /// Starts to fetch an image in the background. Later reports either that the image is ready for
     /// the runner, or why the fetch failed. If `version` is set, the image is fetched in advance
-    /// for that upcoming version of the task's service, not for the task itself. `files` lists
-    /// additional images that the container needs; they hold files from the folder of cluster.js.
+    /// for that upcoming version of the task's service, not for the task itself.
+    ///
+    /// Local files that the project mounts into the container are distributed as small images too.
+    /// `files` lists those.
     pub(super) fn begin(
         self: &Arc<Fetches>,
         number: TaskNumber,
@@ -111,12 +116,14 @@ impl Fetches {
         login: Option<SecretValue>,
         files: Vec<Image>,
     ) {
+        // Record that the task needs these images, so that cleanup keeps them.
         self.uses(number, files.iter().chain([&image]).filter_map(|image| image.digest));
 
         let fetches = self.clone();
         let fetch = async move {
             let report_event = |fetch_event: ImageFetchEvent| {
                 let event = match (version, fetch_event) {
+                    // `Next` reports on the image of an upcoming version.
                     (Some(version), image) => TaskEvent::Next { version, image },
                     (None, ImageFetchEvent::Percent(percent)) => TaskEvent::Fetching(percent),
                     (None, ImageFetchEvent::Present) => TaskEvent::Fetched,
@@ -144,6 +151,8 @@ impl Fetches {
         };
 
         let fetch = self.spawner.0.spawn(fetch);
+        // A task has at most two fetches: its own and one in advance. A new one cancels the old
+        // one.
         self.task_fetches().insert((number, version.is_some()), fetch);
     }
 
@@ -213,9 +222,8 @@ impl Fetches {
             }
         };
 
-        // Unless the runner is a system service, the daemon starts it, and it has only the daemon's
-        // privileges. Check before the download that these allow containers, by trying the
-        // necessary mounts in the folder for the tasks' files.
+        // A runner that is not a system service has only the daemon's privileges, which may be too
+        // few for containers. Test the necessary mounts now, to avoid a useless download.
         if self.runner_location.service.is_none() {
             let tasks = self.runner_location.tasks.clone();
             helpers::unblock(move || container::check(&tasks))
@@ -232,7 +240,8 @@ impl Fetches {
         self.images
             .fetch_for(Some(&socket), image, login, |percent| progress(percent / 5 * 4))
             .await?;
-        // The runner may have been replaced meanwhile.
+        // The runner may have been replaced during the download, so connect again to keep the new
+        // one running. If that fails, `unpack` reports the problem.
         let _runner = connect(&self.runner_location, self.node.node).await;
         self.images.unpack(digest, &socket, |percent| progress(80 + percent / 5)).await
     }

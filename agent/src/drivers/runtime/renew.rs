@@ -29,14 +29,14 @@ pub enum RenewOutcome {
 }
 
 /// Asks the runner that listens on `socket` to switch to the binary that this process runs, while
-/// its tasks keep running. Returns `Now` if the runner has switched, and `Before` if it already had
-/// that binary.
+/// its tasks keep running. The outcome says when the runner got that binary: `Now`, or `Before`
+/// this call.
 ///
 /// `daemon_digest` returns the binary's digest. It may hash the file, so it runs on a helper
 /// thread.
 ///
 /// # Errors
-/// The runner refuses, or the new program exited before it found the tasks.
+/// The runner refuses, or it exits before it has taken over its tasks with the new binary.
 pub async fn renew(
     socket: &Path,
     daemon_digest: impl FnOnce() -> io::Result<Digest> + Send + 'static,
@@ -44,8 +44,8 @@ pub async fn renew(
     let Some(stream) = connect(socket).await? else { return Ok(RenewOutcome::NoRunner) };
     let daemon_digest = helpers::unblock(daemon_digest).await?;
 
-    // Wait long for the runner's digest, because the runner may have to hash its binary first.
-    // Giving up early would replace the runner needlessly.
+    // Ask which binary the runner has. It may have to hash the file first, so allow plenty of time:
+    // without an answer, it counts as outdated and is replaced.
     let is_up_to_date = matches!(
         runner_digest_within(ANSWERS_WITHIN, socket).await,
         Ok(Some(runner_digest)) if runner_digest == daemon_digest.as_str()

@@ -1,10 +1,9 @@
 //! The two threads that write the store (the Raft log on disk) and the daemon's small files, so
 //! that a slow disk delays neither heartbeats nor the API. Each runs its jobs first in, first out.
 //!
-//! One thread writes batches of Raft changes, and the files that must not fall behind them, such as
-//! the keys. The other writes the files that describe this node's tasks. A leader sends no
-//! heartbeat while its batch is unwritten, so waiting behind many task files could cause an
-//! election.
+//! One thread writes batches of Raft changes, and files that must be written in order with them,
+//! such as the keys. The other writes the files that describe this node's tasks. They are separate
+//! because a leader sends no heartbeat while its batch waits, which could cause an election.
 //!
 //! Queueing never waits, so each sender must limit its own jobs. For example, the node's cluster
 //! logic queues only one batch and one list of tasks at a time.
@@ -65,8 +64,9 @@ struct DiskThread {
 }
 
 impl DiskThread {
-    /// Starts a thread that passes each batch to `write_batch`. The thread ends as soon as a job
-    /// returns `Break`.
+    /// Starts a thread that runs disk jobs in order. It passes each batch of Raft changes to
+    /// `write_batch`, and runs each `Job::Files` closure. The thread ends as soon as a job returns
+    /// `Break`.
     fn spawn(
         name: &str,
         mut write_batch: impl FnMut(u64, StorageBatch) -> ControlFlow<()> + Send + 'static,

@@ -87,12 +87,14 @@ async fn status(channel: &Channel) -> Option<v1::Status> {
 /// cluster still has none, so the next leader starts over.
 #[allow(clippy::disallowed_methods, reason = "reads on a helper thread")]
 async fn apply(channel: &Channel, folder: &Path) -> Result<(), Status> {
+    // `carried` describes the bundled project: its administrator, its archives and its cluster.js.
     let path = folder.join(CONTENTS);
     let bytes = helpers::unblock(move || fs::read(path)).await?;
     let carried = v1::CarriedProject::decode(&bytes[..])
         .map_err(|error| Status::data_loss(error.to_string()))?;
     let client = u64::from_be_bytes(disco_pki::random_bytes());
-    // The bundle holds a ready-made request that submits its version of cluster.js.
+    // The field `version` is a ready-made request to apply the cluster.js. It lacks only the
+    // digests of the images.
     let mut apply_request = carried.version.unwrap_or_default();
     if let Some(admin) = carried.admin {
         channel
@@ -104,14 +106,15 @@ async fn apply(channel: &Channel, folder: &Path) -> Result<(), Status> {
         let path = folder.join(index.to_string());
         let archive = helpers::unblock(move || File::open(path)).await?;
         let digest = push(channel, name.clone(), archive).await?;
-        // Files for bind mounts are packed as images too, under special names. The request lists
-        // only the digests of real container images.
+        // An archive holds either a container image, or local files that the project mounts. Both
+        // are pushed in the same way, but only container images are listed in the request.
         let holds_mounted_files = is_image_of_mounted_files(&name);
         if !holds_mounted_files {
             apply_request.images.insert(name, digest);
         }
     }
-    // Do not overwrite a cluster.js that an administrator has applied meanwhile.
+    // Version 0 means that the cluster has no cluster.js yet. Do not overwrite one that an
+    // administrator has applied meanwhile.
     if status(channel).await.is_some_and(|status| status.script_version == 0) {
         let op = Op::Project(v1::ProjectWrite {
             // The cluster's default project has the empty name.

@@ -102,8 +102,9 @@ impl Api {
     /// Adds the public `key` to the cluster's list of administrators, through the leader. Returns
     /// the name and the timestamp that the cluster recorded for it.
     ///
-    /// `issuer` is who has requested the certificate. `scope` holds the key's rights. It is `None`
-    /// if the cluster has not been upgraded to a release that stores rights.
+    /// `issuer` is the administrator or node that grants this access (not the signing CA). `scope`
+    /// holds the key's rights. It is `None` if the cluster has not been upgraded to a release that
+    /// stores rights.
     async fn register_admin(
         &self,
         request: v1::IssueAdminRequest,
@@ -126,10 +127,12 @@ impl Api {
             by: codec::encode(&issuer),
             scope: scope.map(codec::encode),
         };
+        // The event log names the person who made the change, by their public key (`sender`).
         let sender = match &issuer {
             CertificateRequester::Admin(key) => Some(key.0.as_slice()),
             CertificateRequester::Socket(_) | CertificateRequester::Node(_) => None,
         };
+        // Send the request to the leader. The caller was authorized earlier, so use admin rights.
         let Reply::Write(v1::WriteReply { result: Some(Written::AdminIssued(issued)), .. }) = self
             .route_to_leader_with_sender(Principal::Admin, sender, Wire::AdminIssue(issue))
             .await?

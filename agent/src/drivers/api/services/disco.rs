@@ -2,8 +2,7 @@
 //! certificate. Most accept only administrators and managers. Some also accept a deployer, who may
 //! deploy and operate a single project, and some a reader, who may only monitor the cluster.
 //!
-//! The daemon returns freed memory to the kernel once it has become idle. Methods call
-//! `activity.note` to tell it that it is busy now, and will have memory to return afterwards.
+//! Methods call `activity.note` so that the daemon releases unused memory after the request.
 
 use crate::drivers::api::{
     Api,
@@ -182,6 +181,7 @@ impl Disco for DiscoService {
 
     type LogsStream = logs::Lines;
 
+    /// Streams a service's logs, merged from all nodes, for as long as the caller keeps its access.
     async fn logs(
         &self,
         request: Request<v1::LogsRequest>,
@@ -190,6 +190,9 @@ impl Disco for DiscoService {
         self.0.activity.note(ActivityKind::ClientRequest);
         let api = self.0.clone();
         let (caller, query) = split_caller(request);
+        // Check that the caller may read this service's logs, and get the identity under which to
+        // look up its tasks. That is the caller's own, except for the service that deploys the
+        // caller's project from git, which only an administrator can see.
         let principal = log_reader(&api, principal, &query.service).await?;
         let check_access =
             move || api.authorizer.admin_manager_or_deployer(&caller, "read logs").map(drop);

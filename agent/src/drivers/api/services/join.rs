@@ -109,13 +109,15 @@ impl Api {
         matches!(answer, Answer::Written { .. })
     }
 
-    /// Parses a join request. The certificate signing request (CSR) must be signed by the key that
-    /// it contains, and the node's id is derived from that key. `session` identifies the TLS
-    /// connection for which the joining node signed the request.
+    /// Verifies a join request, and converts it into a request (`Ask`) for the node's decision
+    /// logic. The certificate signing request (CSR) must be signed by the key that it contains, and
+    /// the node's id is derived from that key. `session` identifies the TLS connection for which
+    /// the joining node signed the request.
     pub fn joining(&self, request: v1::JoinRequest, session: &[u8]) -> Result<Ask, Status> {
         let (token, request) = match request.signed {
             Some(signed) => self.check_signed(signed, session)?,
-            // An older client does not sign the request, but sends the token's secret.
+            // An older client does not sign the request, but sends the token's secret. `sent_token`
+            // derives the token from that secret.
             None if request.token_secret.len() > SECRET_BYTES_MAX => {
                 let bytes = request.token_secret.len();
                 return Err(refuse(
@@ -154,15 +156,18 @@ impl Api {
             memory: request.memory,
             labels: request.labels.into_iter().collect(),
             instance: Some(request.instance).filter(|instance| !instance.is_empty()),
-            // The newest format version of the Raft log that the node can read.
+            // Both names mean the newest format version of the Raft log that the node can read.
             newest_known_kind: request.commands_known,
         };
         Ok(Ask::Join { token, node })
     }
 
-    /// Verifies that a join request was signed with a join token's key, for the TLS connection that
-    /// `session` identifies. Returns the token and the decoded request. Whether the cluster knows
-    /// the token is checked later.
+    /// Verifies the signature of a join request. The joining node signs with its token's secret,
+    /// and sends the matching public key. The signature is valid only for the TLS connection
+    /// `session`.
+    ///
+    /// Returns the token and the decoded request. Whether the cluster knows the token is checked
+    /// later.
     fn check_signed(
         &self,
         signed: v1::SignedJoin,
@@ -178,9 +183,11 @@ impl Api {
             key: TokenKey(key),
             // If the cluster itself has launched the joining machine, this identifies that launch.
             launch,
-            // Only older clients send the token's secret. This client has signed with it instead.
+            // `sent` is for older clients, which send the secret itself instead of a signature.
             sent: false,
         };
+        // Convert the protobuf proof into the type that can verify it. `shown` is the claimed
+        // token.
         let proof = TokenProof { shown: claimed_token, signature };
         let purpose = SignaturePurpose::Join { session: &session, request: &signed.request };
         // The signature must also name one of this cluster's CAs (`authorities`), which makes it

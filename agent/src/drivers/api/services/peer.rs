@@ -46,15 +46,16 @@ impl Peer for PeerService {
     /// Receives a manager's stream of Raft messages, and passes each batch to the replica (this
     /// node's cluster logic).
     ///
-    /// A node without Raft data learns who the managers are from the answers to its reports. So a
-    /// new node refuses Raft messages until its first report is answered, which takes about a
-    /// second.
+    /// Only managers may call this. A new node does not know yet who they are, so it refuses all
+    /// callers until the leader has answered its first status report, after about a second.
     async fn raft(
         &self,
         request: Request<Streaming<v1::RaftBatch>>,
     ) -> Result<Response<Done>, Status> {
         let from = self.0.authorizer.manager(&request, "send Raft messages")?;
         let (mut caller, mut stream) = split_caller(request);
+        // `next` reads a batch, and rechecks the caller's rights now and then. `None` means no
+        // timeout.
         while let Some(batch) =
             self.next(&mut stream, &mut caller, "send Raft messages", None).await?
         {
@@ -66,8 +67,9 @@ impl Peer for PeerService {
             }
             let to = member(batch.to_member)?;
             let state = from_proto::records("state", &batch.state)?;
-            // Besides its clocks, the sender reports its disk latency, the id of its current run,
-            // whether it is about to leave, and a summary of its state for comparison.
+            // Despite its name, `ClockReadings` holds all the facts that accompany a batch. These
+            // include an id of the sender's current run (`boot`), and a summary of its `state` for
+            // comparison.
             let clocks = ClockReadings {
                 wall_ms: batch.wall_ms,
                 cluster_ms: batch.cluster_ms,
@@ -428,8 +430,10 @@ impl Peer for PeerService {
         request: Request<v1::ForwardRequest>,
     ) -> Result<Response<v1::ForwardReply>, Status> {
         let principal = from_proto::principal(&request.get_ref().principal);
+        // Whether the request is on behalf of a task that runs on the calling node.
         let is_own_task = matches!(principal, Ok(Principal::Task(node, _)) if self.0.authorizer.node(&request).ok() == Some(node));
         if !is_own_task {
+            // Mark a refusal as concerning the forwarding node, and not its client.
             self.0
                 .authorizer
                 .manager(&request, "forward requests")
@@ -439,6 +443,7 @@ impl Peer for PeerService {
         let principal = principal?;
         let wire =
             request.request.ok_or_else(|| refusal::refuse("invalid", "`request` is missing"))?;
+        // Answer the original request (`wire`) on this node, without forwarding it again.
         let reply = self.0.settle_here(&principal, request.sender.as_deref(), &wire).await?;
         Ok(Response::new(v1::ForwardReply { reply: Some(reply) }))
     }

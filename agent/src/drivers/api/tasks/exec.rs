@@ -188,9 +188,10 @@ async fn start_of(
     Ok((start, ExecOptions { user, is_detached }))
 }
 
-/// Like [`find`], but waits for a new leader if the current one gives way, for example because its
-/// disk pauses. The client cannot retry by itself: it does not know whether the program has
-/// started.
+/// Looks up the task in which to run a program, by the `name` that the user gave. If the cluster
+/// has no leader at the moment, as during an election, retries for up to 10 seconds.
+///
+/// The client could not retry by itself, because it cannot tell whether the program has started.
 async fn find_waiting_for_leader(
     api: &Api,
     principal: Principal,
@@ -304,7 +305,8 @@ async fn run(
         secrets: api.replica.task_secrets(task).await.map_err(refusal::into_status)?,
     };
 
-    // After `start_as` and `start_detached`, the code `invalid` means that a node is too old.
+    // Choose the error code for a failed start. A client that has used newer options takes
+    // `invalid` to mean that the node is too old for them, so it must get another code.
     let error_code = if options == ExecOptions::default() { "invalid" } else { "not_found" };
     let connection = match api.runner.start(order, options).await {
         Ok(Some(connection)) => connection,

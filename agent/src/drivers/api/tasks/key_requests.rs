@@ -139,8 +139,9 @@ impl RequestingTask {
         let (outcome_sender, outcome) = async_channel::bounded(1);
 
         // Each write carries a client id and a sequence number, so that a retry is applied only
-        // once. The cluster remembers only a limited number of ids, so borrow one from a pool. Run
-        // in the background, so that the id is returned even if the HTTP client disconnects.
+        // once. The cluster remembers only a limited number of ids, so borrow one from the pool
+        // `writers`. Run in the background, so that the id is returned even if the HTTP client
+        // disconnects.
         let write = async move {
             let (client, sequence) = requester
                 .writers
@@ -156,6 +157,7 @@ impl RequestingTask {
             let _ = outcome_sender.try_send(written.map(drop));
         };
         self.api.peers.spawner().0.spawn(write).detach();
+        // Wait for the background job. A successful write gets an empty HTTP response.
         outcome.recv().await.map_err(|_| wrong_reply())?.map(|()| Response::default())
     }
 

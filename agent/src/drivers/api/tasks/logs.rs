@@ -324,9 +324,12 @@ impl Merge {
     fn open(&mut self, nodes: Vec<LogNode>) {
         for node in nodes {
             let is_idle = node.is_idle;
+            // Each node gets a background reader, and a channel that never carries a message.
+            // Closing that channel tells the reader that its node is no longer idle.
             let idle_signal = self.known.entry(node.id).or_insert_with(|| {
                 let (idle_signal, while_idle) = async_channel::bounded(1);
                 let (line_sender, lines) = async_channel::bounded(QUEUED_LINES_MAX);
+                // The future that reads this node's log lines into `line_sender`.
                 let carrier = forward_node_lines(
                     self.api.clone(),
                     node,
@@ -481,8 +484,8 @@ impl LogSource {
 /// error.
 ///
 /// A node serves only a few streams at once. So an idle node, which has no task of the service, is
-/// read once without following. `while_idle` closes when the node gets a task, and following
-/// begins.
+/// read once without following. Then this waits until the caller closes the channel `while_idle`,
+/// which signals that the node has a task, and starts following.
 async fn forward_node_lines(
     api: Arc<Api>,
     node: LogNode,
@@ -494,6 +497,7 @@ async fn forward_node_lines(
     let mut ends = BTreeMap::new();
     if node.is_idle && request.follow {
         let without_follow = v1::LogsRequest { follow: false, ..request.clone() };
+        // A filter for `copy_lines` that lets every line through, and only notes its position.
         let record_end = |line: &v1::LogLine| {
             ends.insert(line.task.clone(), line.end);
             true
@@ -505,8 +509,8 @@ async fn forward_node_lines(
         let _ = while_idle.recv().await;
     }
 
-    // Skip the lines that the first read has already sent. From a task's first new line on, all its
-    // lines are new, so its entry in `ends` is removed.
+    // The second read repeats the request, so skip the lines that were sent already. After a task's
+    // first new line, stop filtering that task: all its further lines are new.
     let is_new = |line: &v1::LogLine| {
         let is_new = ends.get(&line.task).is_none_or(|end| line.end > *end);
         if is_new {

@@ -71,6 +71,7 @@ impl Reading {
     async fn next(&mut self) -> Option<v1::LogLine> {
         let mut resets_backoff = true;
         loop {
+            // `self.read` is the queue of lines that were fetched but not returned yet.
             if let Some(line) = self.read.pop_front() {
                 return Some(line);
             }
@@ -79,13 +80,15 @@ impl Reading {
             }
             let batch = self.api.ingress.requests(self.filter.clone()).await;
             let mut notice = None;
+            // On the first page only: say if the ingress no longer has the oldest requests.
             if std::mem::take(&mut self.reports_dropped) {
                 notice = self.dropped_notice(&batch).await;
             }
 
             if let Some(last) = batch.requests.last() {
                 self.filter.after = last.number;
-                // Remove the limit of `--tail`, which applies only to the first page.
+                // `newest` is the count of `--tail`, which applies only to the first page. 0 turns
+                // it off.
                 self.filter.newest = 0;
             }
             self.is_over = !batch.has_more && !self.follow;
@@ -102,6 +105,8 @@ impl Reading {
                 return notice;
             }
             if self.read.is_empty() && self.follow {
+                // Nothing is new, so wait before polling again. Only the first wait of a call
+                // resets the backoff.
                 self.follower.wait(resets_backoff).await;
                 resets_backoff = false;
             }

@@ -116,6 +116,7 @@ fn ingress_status_to_proto(facts: ingress::IngressStatus) -> v1::PublicPorts {
     }
 }
 
+/// Converts the connection statistics of one link (a calling service and its target) to protobuf.
 fn link(facts: LinkStatistics) -> v1::LinkUsage {
     let (failure, failure_ms) = facts.last_failure.unwrap_or_default();
     v1::LinkUsage {
@@ -123,10 +124,13 @@ fn link(facts: LinkStatistics) -> v1::LinkUsage {
         target: facts.target,
         tasks: facts.tasks,
         ports: facts.ports.into_iter().map(u32::from).collect(),
+        // The connections that are open now, and the totals of successful and failed ones.
         open: facts.open,
         opened: facts.opened,
         failed: facts.failed,
+        // For how long all new connections have been failing, if they are.
         failing_ms: facts.failing_ms,
+        // The latest error message, and how long ago it occurred.
         failure,
         failure_ms,
     }

@@ -57,9 +57,11 @@ impl Images {
     /// Imports a pushed image from `archive` and flushes it to disk. Concurrent calls run one after
     /// the other. The image is protected from cleanup until the result is dropped.
     ///
-    /// `joins` names stored images for other architectures to combine with it. `readable` lists the
-    /// stored images that the sender has the right to read, or is `None` if it may read all. The
-    /// archive may leave out layers that those images already have.
+    /// The parameter `joins` lists builds for other CPU architectures, with which the new image
+    /// forms one multi-platform image.
+    ///
+    /// The archive may omit the layers of the stored images in `readable`, which the sender is
+    /// allowed to read. `None` allows the layers of all stored images.
     #[allow(clippy::disallowed_methods, reason = "calls the store on a helper thread")]
     pub async fn take(
         &self,
@@ -74,7 +76,8 @@ impl Images {
         let digest = self
             .import_with(archive, FetchWork::Import { name: Some(name), joins, readable })
             .await?;
-        // Cleanup spares an image for as long as a transfer of it is registered.
+        // Now the digest is known, so protect just this image. This guard goes into the result, and
+        // so outlasts the one above.
         let transfer = self.transfer(digest);
         let record = self.complete_record(digest).await.ok_or("some of its files are missing")?;
         let store = self.store.clone();
@@ -115,10 +118,12 @@ impl Images {
     /// Sets the pushed `images` (those that users have uploaded to the cluster) that this manager
     /// must keep, and starts copying the missing ones from other nodes.
     pub fn have(self: &Arc<Images>, images: Vec<Image>) {
-        // The flag says that the image belongs to no project, so all projects may use it.
+        // Pair each digest with whether all projects may use the image, which they may if no
+        // project owns it.
         let entry = |image: &Image| Some((image.digest?, owner(&image.name).is_none()));
         let digests = images.iter().filter_map(entry).collect();
         let neighbours = if images.is_empty() { None } else { self.neighbours.as_ref() };
+        // Start the copying in the background, unless there are no images.
         let copying = neighbours.map(|neighbours| {
             neighbours.peers.spawner().0.spawn(self.clone().copy_missing(images))
         });
@@ -127,6 +132,7 @@ impl Images {
         // The assignment drops, and thereby cancels, the async task that the previous call started.
         copies.copying = copying;
         drop(copies);
+        // Wake the disk cleaner, because images that are no longer listed can be deleted now.
         self.room.look_again();
     }
 
@@ -148,13 +154,14 @@ impl Images {
     /// Copies those of the pushed `images` that this manager lacks from other nodes, retrying until
     /// it has all. Keeps the list of lacking images up to date for the leader.
     async fn copy_missing(self: Arc<Images>, mut images: Vec<Image>) {
-        // An administrator's image is for all projects, but they can use this node's copy only once
-        // it is marked as shared. Do that before any slow download. `mark_shared` skips the images
-        // that have not arrived yet.
+        // An image that an administrator has pushed is meant for all projects. But projects can use
+        // this node's copy only once it is marked as shared. So mark the stored images first,
+        // before any slow download.
         for image in &images {
             let _ = self.mark_shared(image).await;
         }
 
+        // An image is lacking unless all its files are stored here.
         let mut lacking = Vec::new();
         for image in &images {
             if let Some(digest) = image.digest
@@ -213,15 +220,14 @@ impl Images {
     /// Delays this node's shutdown while it has the only copy of a pushed image that another
     /// manager needs.
     ///
-    /// Reporting `ImagesAwaited(true)` to the cluster logic delays the shutdown, and `false` lets
-    /// it continue. This reports `true` at once, and then keeps checking in the background.
+    /// The node's decision logic (`replica`) delays the shutdown after `ImagesAwaited(true)`, and
+    /// continues it after `false`. This reports `true` at once, and then checks in the background.
     pub(crate) fn watch_handover(self: &Arc<Images>) {
         let mut unconfirmed = self.pushed.digests();
         if unconfirmed.is_empty() {
             return;
         }
-        // `neighbours` has the connections to the other nodes, and the handle of the decision
-        // logic.
+        // Without connections to other nodes, there is nobody to hand images to.
         let Some(neighbours) = self.neighbours.as_ref() else {
             return;
         };
@@ -233,8 +239,8 @@ impl Images {
             // cluster is probably stopping.
             let mut are_awaited = false;
             while !unconfirmed.is_empty() {
-                // The check removes the images that are safe from `unconfirmed`. If it gets no
-                // answer, keep the last result, because a manager that is copying may be slow.
+                // Each check shrinks `unconfirmed` to the images that may still need copying. If no
+                // manager answers, keep the last result, because one that is copying may be slow.
                 are_awaited = images
                     .is_only_source_for_a_manager(&mut unconfirmed)
                     .await
@@ -256,16 +262,16 @@ impl Images {
         while let Some(digest) = unchecked.last().copied() {
             let is_stored_here = self.complete_record(digest).await.is_some();
             if is_stored_here {
-                // `sources.nodes` are the other nodes that might have the image. Ask them for a
-                // copy from any registry or upload (`ANY_ORIGIN`). They must answer for themselves,
-                // and not ask further nodes.
+                // Ask the other nodes that might have the image whether they do. `ANY_ORIGIN`
+                // accepts a copy no matter where it came from. Each node must answer only for
+                // itself.
                 let sources = neighbours.sources(digest).await;
                 let forbids_forwarding = true;
                 let (node_with_copy, answers) =
                     neighbours.ask(digest, ANY_ORIGIN, &sources.nodes, forbids_forwarding).await;
                 if node_with_copy.is_none() {
-                    // No other node has a copy. Only managers set `is_pushed` in their answers, and
-                    // every manager needs a copy of each pushed image.
+                    // No other node has a copy. Only managers know which images are pushed, so
+                    // `is_pushed` proves that a manager has answered. Every manager needs a copy.
                     if answers.is_pushed {
                         return Some(true);
                     }

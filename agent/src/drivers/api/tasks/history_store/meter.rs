@@ -68,17 +68,22 @@ impl Meter {
     /// baseline. Parts are `None` if the runner or the ingress does not answer in time.
     async fn measure(&self) -> (Measurement, Option<Vec<TaskUsage>>) {
         let minute = u64::from(self.minute);
+        // Query the runner and the ingress concurrently.
         let (tasks, traffic) = zip(
             with_timeout(ANSWERS_WITHIN, self.tasks()),
             with_timeout(ANSWERS_WITHIN, self.ingress.traffic(minute)),
         )
         .await;
         let tasks = tasks.flatten();
+        // The counters are cumulative. Usage is their change since the `baseline`, an earlier
+        // reading that was taken at `baseline_at`. The last argument is the machine's number of
+        // CPUs.
         let usage =
             tasks.as_ref().zip(self.baseline.as_ref()).map(|(current, (baseline, baseline_at))| {
                 usage_by_service(baseline, current, baseline_at.elapsed(), machine::busy().cpus)
             });
-        // If the ingress has started only in the following minute, it knows nothing about this one.
+        // This may run just after `minute` has ended. An ingress that started only then knows
+        // nothing about `minute`, so discard its counts.
         let traffic = traffic.flatten().filter(|it| it.started_ms / MINUTE_MS != minute + 1);
         (Measurement { minute: self.minute, usage, traffic }, tasks)
     }

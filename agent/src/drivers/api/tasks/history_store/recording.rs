@@ -121,8 +121,8 @@ impl Recording {
         let empty = v1::HistoryBlock { minutes: 0, services: Vec::new(), ..next };
         let open = self.open.get_or_insert(empty);
 
-        // `recorded_kib` has each service's RAM usage as last recorded. A service that has appeared
-        // or disappeared counts as activity.
+        // Take each service's last recorded RAM usage. The loop refills `self.memory_kib` with the
+        // services that still exist. A service that has appeared or disappeared counts as activity.
         let recorded_kib = mem::take(&mut self.memory_kib);
         let mut is_active = recorded_kib.len() != next.services.len();
         for v1::ServiceHistory { service, entries } in next.services {
@@ -133,7 +133,8 @@ impl Recording {
             // and its RAM usage is close to the recorded value.
             let is_idle = is_quiet(&entry) && is_close(previous_kib, entry.memory_kib);
 
-            // Keep comparing with the recorded value, so that many small changes are noticed too.
+            // Keep the old value while idle. A slow drift, say 1 KiB a minute, then adds up until
+            // it is no longer close to that value, and is recorded.
             if is_idle {
                 entry.memory_kib = previous_kib;
             }
@@ -145,6 +146,7 @@ impl Recording {
                 continue;
             };
             match history.entries.last_mut() {
+                // Still idle: let the last entry cover one more minute.
                 Some(last) if is_idle && is_quiet(last) => {
                     last.further_minutes += 1;
                     last.cpu_ms = last.cpu_ms.saturating_add(entry.cpu_ms);
