@@ -1,8 +1,10 @@
-//! Applies the commands of the Raft log to the replicated state, which changes in no other way. The
-//! result depends only on the state and the log entry, and a refused command changes nothing.
+//! Applies the commands of the Raft log to the replicated state. The result depends only on the
+//! state and the log entry, and a refused command changes nothing.
 //!
-//! All managers must compute the same state. So a newer rule stays off until the whole cluster is
-//! upgraded to its *feature level*, a constant in `kinds`. `allows` tests for such a level.
+//! All managers must compute the same state, so a new rule stays off until the whole cluster is
+//! upgraded. Each rule belongs to a *feature level*: a number, for which `kinds` has a named
+//! constant. `kinds_allowed` is the cluster's level, and `allows(X)` tests whether it has reached
+//! X.
 
 use super::{State, events::bounded};
 use crate::logic::kinds;
@@ -173,13 +175,15 @@ impl State {
             _ => None,
         };
 
+        // Run the command, and name `author` in the events that it adds.
         let outcome = self.carry_out_for(author, index, command);
         // Scaling by a script counts as autoscaling, not as a user's change, so record who did it.
         if let (Some(name), CommandOutcome::Done) = (scaled_by_script, &outcome) {
             self.note_scaled_by_script(&name);
         }
 
-        // Frequent commands skip this work.
+        // The commands for tasks, the key-value store and consistency checks arrive all the time.
+        // Do not spend time on recomputing the derived records after each of them.
         if !is_frequent {
             if !matches!(outcome, CommandOutcome::Refused { .. }) {
                 self.update_mirrors();
@@ -372,13 +376,15 @@ impl State {
         }
         self.raise_feature_level(new_level);
 
-        // Begin the backup history of each volume name, with the backups that exist.
+        // Older releases kept no history of backups per volume name. Start it from the existing
+        // backups.
         self.begin_history();
         // Store only a public key for each join token, instead of the token's hash.
         self.keep_only_keys_of_tokens();
         self.event("cluster.upgraded", "", "programs of before the upgrade can no longer be used");
         // Create the list of admin certificates, which older releases did not keep.
         self.list_admins();
+        // Give each service a Unix user id of its own, if it has none yet.
         self.assign_user_ids();
         CommandOutcome::Done
     }
@@ -388,13 +394,17 @@ impl State {
     fn raise_feature_level(&mut self, new_level: u32) {
         let turns_on = |feature: u32| !self.allows(feature) && new_level >= feature;
         let turns_on_label_limits = turns_on(LABEL_LIMITS);
+        // `TIES` is the level from which the cluster tracks which nodes each service is tied to.
         let turns_on_placement_constraints = turns_on(kinds::TIES);
 
+        // Fill in the fields that older releases did not store. This must come first, because it
+        // compares `new_level` with the old level.
         self.fill_in_older_records(new_level);
         self.kinds_allowed = Some(new_level);
 
         if turns_on_placement_constraints {
-            // Record each service's current nodes as those to which it returns after a failover.
+            // After a failover, a service returns to its "home" nodes. Use the nodes on which it
+            // runs now.
             self.record_homes();
         }
         if turns_on_label_limits {
@@ -416,12 +426,16 @@ impl State {
         self.date_older_deploys(new_level);
     }
 
-    /// Sets how many nodes the cluster should have. `replaced_node` names a node that the user is
-    /// going to remove afterwards. A machine that is launched meanwhile can take over its zone.
+    /// Sets the desired number of nodes.
     ///
-    /// Refuses a number outside the limits or the autoscaling range, and a reduction to fewer nodes
-    /// than there are machines with data.
+    /// To replace a node, a user first adds a node and then removes the old one. `replaced_node`
+    /// names the old one, so that the new machine can be launched in the same availability zone.
+    ///
+    /// Refuses a number outside the limits or the autoscaling range. Also refuses to go below the
+    /// number of machines that hold data.
     fn scale(&mut self, nodes: u32, replaced_node: Option<NodeId>) -> CommandOutcome {
+        // Three limits apply: the most nodes that Disco supports (`nodes_max`), the user's own
+        // limit (`settings.max_nodes`), and the autoscaling range (`settings.nodes`).
         let nodes_max = self.capacity().nodes;
         if nodes == 0 || nodes as usize > nodes_max {
             return CommandOutcome::refused(
@@ -458,8 +472,8 @@ impl State {
             return CommandOutcome::refused("has_volumes", message);
         }
 
-        // After a cluster restore, services wait until enough nodes are ready. Do not let them wait
-        // for more than `nodes`.
+        // After a cluster restore, each service waits until a certain number of nodes is ready.
+        // Lower that number to at most `nodes`, or the service would wait forever.
         self.count_awaited_nodes(nodes);
         self.replaced_node = replaced_node;
         if nodes != self.desired_nodes {
@@ -503,6 +517,8 @@ impl State {
         settings: &mut Settings,
         change: &SettingsChange,
     ) -> Result<(), String> {
+        // The most nodes that Disco supports. The setting `max_nodes` is the user's own, lower
+        // limit.
         let nodes_max = self.capacity().nodes;
         if let Some(managers) = change.managers {
             if ![1, 3, 5, 7].contains(&managers) {
@@ -522,11 +538,13 @@ impl State {
             }
             settings.min_nodes = min;
         }
+        // `nodes` is the autoscaling range. A change wraps the new value, which may be "no range".
         settings.nodes = change.nodes.map_or(settings.nodes, |change| change.0);
         State::check_node_range(settings)?;
 
         settings.max_launches_per_hour =
             change.max_launches_per_hour.unwrap_or(settings.max_launches_per_hour);
+        // `below_min` says what happens to services while fewer than `min_nodes` nodes are alive.
         settings.below_min = change.below_min.unwrap_or(settings.below_min);
         if let Some(ms) = change.replace_after_ms {
             settings.replace_after_ms = (ms != 0).then_some(ms);
@@ -540,11 +558,14 @@ impl State {
         settings: &mut Settings,
         change: &SettingsChange,
     ) -> Result<(), String> {
+        // The option `certificates` names the authority that issues TLS certificates.
         if let Some(authority) = &change.certificates {
             authority.check()?;
             settings.certificates = Some(authority.clone());
         }
 
+        // The containers' address range is given by its first address. `is_range` checks that this
+        // address begins a block of private addresses.
         if change.network_range.is_some_and(|range| !range.is_range()) {
             return Err(RANGE_RULE.into());
         }
@@ -566,6 +587,7 @@ impl State {
             settings.trusted_proxies.clone_from(&proxies.0);
         }
         if let Some(seeds) = &change.seeds {
+            // `at` is the text of the option `seeds`. An empty text removes the setting.
             settings.seeds = Some(seeds.clone()).filter(|seeds| !seeds.at.is_empty());
         }
         settings.dns = change.dns.or(settings.dns);
@@ -590,8 +612,9 @@ impl State {
                 ));
             }
 
-            // An empty URL removes the setting. A recovery drill never gets one, because its
-            // client.js may be a copy of the original cluster's.
+            // An empty URL removes the setting. A drill is a throwaway copy of a cluster for
+            // testing its backups. It gets no URLs, because it could otherwise send notifications
+            // and heartbeats in the name of the real cluster.
             *setting = if url.is_empty() || self.is_drill() { None } else { Some(url.clone()) };
         }
         Ok(())
@@ -625,8 +648,10 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Updates a node's record with what the node reports about itself. `commands_known` is the
-    /// newest generation of log commands that its build understands.
+    /// Updates a node's record with what the node reports about itself.
+    ///
+    /// `commands_known` is the highest feature level that the node's Disco release supports. The
+    /// record calls this number `newest_known_kind`.
     fn node_update(
         &mut self,
         id: NodeId,

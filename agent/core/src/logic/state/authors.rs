@@ -19,12 +19,12 @@ impl State {
         self.all_members_support(kinds::EVENT_AUTHORS).then(|| admin.name.clone())
     }
 
-    /// Carries out a command, and sets `author`, the name of the requesting administrator, on the
-    /// events that it adds.
+    /// Runs a command, and names `author`, the administrator who sent it, in the events that it
+    /// adds.
     ///
-    /// A new version of a project takes effect only in a later command, the declaration, which the
-    /// leader proposes after running the project's script. The events of that command get the name
-    /// of whoever sent the version.
+    /// A deploy takes two commands. First, the administrator stores a new version of the project.
+    /// Then the leader runs that version's script, and submits the resulting services (the
+    /// "declaration"). The events of the second command get the author of the first.
     pub(super) fn carry_out_for(
         &mut self,
         mut author: Option<String>,
@@ -32,10 +32,13 @@ impl State {
         command: Command,
     ) -> CommandOutcome {
         let is_declaration = matches!(command.topic(), CommandTopic::Declaration(_));
+        // A command that names no project concerns the cluster's default project.
         let project = match &command {
             Command::Project { project, .. } => project.clone(),
             _ => ProjectName::FIRST,
         };
+        // The id of the project's current version. A declaration belongs to this version, whereas a
+        // command that stores a new version changes the id.
         let version_before = self.script_of(&project).map(|script| script.version);
         let first_event = self.next_event;
 

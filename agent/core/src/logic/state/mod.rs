@@ -282,13 +282,11 @@ impl State {
         state
     }
 
-    /// Returns the initial counters and settings of a new cluster, whose log uses the format
-    /// version `log_format`. Fields that a release with this format would not know stay unset.
-    ///
-    /// Each version adds new kinds of commands, so "kinds" in a name means a format version.
+    /// Returns the initial state of a new cluster whose log uses the format version `log_format`.
+    /// Fields that a release with this format would not know stay unset.
     fn empty_with_log_format(log_format: u32) -> State {
-        // The oldest releases, up to the format `KINDS_BEFORE_CEILING`, stored neither an upper
-        // limit for the format nor a list of admins.
+        // `KINDS_BEFORE_CEILING` is the last format of the oldest releases. Those stored neither an
+        // upper limit for the format nor a list of admins.
         let is_newer_than_oldest_releases = log_format > KINDS_BEFORE_CEILING;
         State {
             // The first node is Raft member 1.

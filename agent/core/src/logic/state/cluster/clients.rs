@@ -65,11 +65,10 @@ enum StoredOutcome {
     RefusedWithCode(#[n(0)] CodeWithFields),
 }
 
-/// Converts the outcome of a command into the form in which it is stored for retries.
+/// Converts the outcome of a command into the form in which it is stored. If the client repeats its
+/// request, the answer is rebuilt from that form.
 ///
-/// Every refusal has an error `code`, like `not_found`, and a message for the user (`why`). Some
-/// also have a `reason`: a typed error from which both can be rebuilt. `keeps_reasons` is true once
-/// the whole cluster is upgraded to a release that can store such typed errors.
+/// `keeps_reasons` is true once the whole cluster runs a release that can store typed errors.
 fn outcome_to_store(outcome: &CommandOutcome, keeps_reasons: bool) -> StoredOutcome {
     match outcome {
         CommandOutcome::Done => StoredOutcome::Done,
@@ -79,10 +78,13 @@ fn outcome_to_store(outcome: &CommandOutcome, keeps_reasons: bool) -> StoredOutc
         CommandOutcome::AdminIssued { name, stamp_ms } => {
             StoredOutcome::AdminIssued(name.clone(), *stamp_ms)
         }
-        // Store only the typed error. The message is rebuilt from it when the client retries.
+        // This refusal has a typed error (`reason`). Store only its serialized form, `coded()`,
+        // from which the error code and the message can be rebuilt.
         CommandOutcome::Refused { reason: Some(reason), .. } if keeps_reasons => {
             StoredOutcome::RefusedWithCode(reason.coded())
         }
+        // Otherwise store the error code, like `not_found`, and the message as strings. When the
+        // answer is rebuilt, the code is looked up in `CODES`, so it must be listed there.
         CommandOutcome::Refused { code, why: message, .. } => {
             debug_assert!(
                 CODES.contains(code),

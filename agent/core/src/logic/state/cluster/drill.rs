@@ -37,9 +37,10 @@ impl State {
     /// Backed-up host paths become named volumes. Returns the names of these volumes by path.
     pub fn make_drill(&mut self) -> BTreeMap<String, String> {
         self.drill = Some(true);
-        // Raise the required release, so that an older daemon refuses this backup. It would not
-        // know about drills, and would run the scripts.
+        // `kinds_allowed` is the feature level that a daemon must support to load this state. Raise
+        // it, because a daemon that does not know about drills would run the projects' scripts.
         self.kinds_allowed = Some(self.kinds_allowed().max(kinds::DRILLS));
+        // Reset all settings except the range of the containers' IP addresses.
         let network_range = self.settings.network_range;
         self.settings = Settings { network_range, ..Settings::default() };
         self.certificates = None;
@@ -48,10 +49,13 @@ impl State {
         // These options refer to the original's backup locations, cloud disks and mirrors.
         self.scripts_mut().for_each(|script| script.backups = None);
 
-        // A mount of a single file needs a subpath in the volume that replaces it.
+        // A volume is a folder. So where a host path is a single file, the container must mount
+        // that file from inside the new volume. Note these paths before they are converted.
         let single_files = self.backed_up_single_files();
         let volumes = self.turn_host_paths_into_volumes();
         for service in self.services.values_mut() {
+            // Forget the published ports on which the original's tasks listened, and their
+            // conflicts.
             service.served_ports = None;
             service.ports_in_use = None;
             service.specs.values_mut().for_each(|spec| isolate_spec(spec, &volumes, &single_files));

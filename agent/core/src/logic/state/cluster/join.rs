@@ -189,11 +189,11 @@ impl State {
                     node.instance = Some(instance_id);
                 }
             }
-            // Each of these rules is off until the whole cluster is upgraded to a release that has
-            // it.
+            // Two different releases added the two rules below. `allows` turns each rule on once
+            // the whole cluster has been upgraded to its release.
             JoinCredential::Token(token_id) => {
-                // Only a launch token proves which machine a node runs on, so ignore what it
-                // claims.
+                // The joining node may claim to run on a certain machine. A join token does not
+                // prove that, so discard the claim.
                 if self.allows(kinds::TOKEN_LIMITS) {
                     node.instance = None;
                 }
@@ -278,6 +278,8 @@ impl State {
         operation: OperationId,
         node: NodeId,
     ) -> Result<Role, CommandOutcome> {
+        // Older releases accepted the token of an ended machine. This flag is true once the whole
+        // cluster has been upgraded to the stricter rule.
         let expires_with_machine = self.launch_tokens_expire_with_machine();
         let Some(instance) = self.instances.get_mut(&operation) else {
             return Err(CommandOutcome::refused(

@@ -181,17 +181,19 @@ impl State {
     fn missing_items<'a>(&'a self, service: &str, spec: &'a ServiceSpec) -> Vec<MissingItem<'a>> {
         let Some(missing) = self.missing() else { return Vec::new() };
         let mut items = Vec::new();
+        // A service is listed here for as long as it waits for more nodes to join.
         let node_counts_by_service = &missing.nodes;
         if node_counts_by_service.contains_key(service) {
             items.push(MissingItem::Nodes);
         }
+        // `missing.images` has the name and digest of each image that has not arrived yet.
         let images = images_of(spec).filter_map(|image| missing.images.get(&image));
         items.extend(images.map(|(name, _digest)| MissingItem::Image(name)));
         let volumes = spec.stateful_mounts().filter(|name| self.is_volume_missing(name));
         items.extend(volumes.map(MissingItem::of_volume));
         for (path, _is_writable) in spec.host_paths() {
-            // A writable bind mount is recorded as a volume that is named after its path. So search
-            // the names of the missing volumes too.
+            // If `/srv` is missing, a mount of `/srv/data` must wait too. Also search the missing
+            // volumes, because a writable bind mount is recorded as a volume named after its path.
             let missing_paths =
                 missing.paths.iter().map(String::as_str).chain(self.missing_volumes());
             items.extend(

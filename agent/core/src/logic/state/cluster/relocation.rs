@@ -76,17 +76,18 @@ impl ClusterBackup {
         location: &BackupDestination,
         content: &FoundRepositories,
     ) -> LocationReport {
-        // Find the backup destination in the old cluster's settings that `location` stands for. Its
-        // address differs if the user has copied the backups elsewhere.
+        // The user may have copied the backups to another bucket or folder. Find the one to which
+        // the old cluster wrote them.
         let old_destination = self.matching_configured_location(location, content);
         let mut report = LocationReport::default();
         if let (BackupDestination::Bucket(_), Some(old_destination)) = (location, &old_destination)
         {
+            // These are the names of the secrets that held the bucket's access key, not their
+            // values.
             report.keys = self.access_keys_of_bucket(old_destination);
         }
-        // Work out the address and credentials with which nodes read the repositories. If a bucket
-        // needs an access key and no secret is known for it, this adds a new secret's name to the
-        // report.
+        // Work out how nodes will read the repositories. If that needs an access key and
+        // `report.keys` is empty, this call adds the name of a new secret to `report.keys`.
         let address_and_credentials =
             repository_access(location, old_destination.as_ref(), &mut report.keys);
 
@@ -127,7 +128,8 @@ impl ClusterBackup {
         let cluster = self.state.cluster;
         let last_assigned_number = self.state.volumes.as_ref().map_or(0, |volumes| volumes.last);
         for (id, content) in found {
-            // A repository is identified by the cluster that created it, and its number there.
+            // The key is the cluster that created the repository, and the repository's number in
+            // that cluster. The value is its path inside `location`, and the ids of its snapshots.
             let (creator, number) = id;
             let (path, snapshots) = content;
             let Some(repository) = self.state.repository_mut(*number) else {
@@ -149,10 +151,12 @@ impl ClusterBackup {
             repository.location = location.clone();
             repository.found_at = Some(path.clone());
 
+            // `at_ms()` is the time of the newest listed backup. It goes back if
+            // `reconcile_snapshots` finds that backup missing and drops it from the list.
             let expected_newest_ms = repository.at_ms();
             let has_newer_snapshots = reconcile_snapshots(repository, snapshots);
-            // A cluster never writes to an inherited repository, so only its own can have newer
-            // data of its volumes.
+            // Report newer data only if the backed-up cluster has written it. That cluster only
+            // read the repositories that it had inherited.
             let is_own_repository = repository.origin.is_none();
             if has_newer_snapshots && is_own_repository {
                 report.newer_data.insert(repository.volume_name().to_owned());
@@ -163,9 +167,15 @@ impl ClusterBackup {
         }
     }
 
-    /// Returns which of the cluster's configured backup locations `location` corresponds to,
-    /// although it may have moved. That is the one with the same address, or else the one to which
-    /// the repositories in `content` were written, or else the only one that is configured.
+    /// Returns the bucket or folder to which the old cluster wrote the backups that are now at
+    /// `location`. The two differ if the user has copied the backups elsewhere.
+    ///
+    /// `content` lists the repositories found at `location`, keyed by the cluster that created them
+    /// and their number. Among the old cluster's configured locations, this picks the first that
+    /// applies:
+    /// - the one with the same address as `location`;
+    /// - the one in which the state's records place a repository from `content`;
+    /// - the only one, if just one is configured.
     fn matching_configured_location(
         &self,
         location: &BackupDestination,
@@ -215,8 +225,9 @@ impl ClusterBackup {
                 }
                 _ => continue,
             }
-            // cluster.js still names `from`. This special digest tells the leader not to apply the
-            // result of the script's next run, which would undo the change.
+            // cluster.js still names `from`, so applying it again would undo this change. The
+            // leader applies the script's output whenever its hash differs from `digest`.
+            // `UNKNOWN_DIGEST` is a placeholder that makes the next output count as unchanged.
             script.digest = UNKNOWN_DIGEST;
             is_redirected = true;
         }
@@ -315,7 +326,8 @@ impl ClusterBackup {
                 rename(path, &moves.new_by_old);
             }
         }
-        // A bind mount's backups are filed under its path, so move them to the new path too.
+        // A bind mount's backups belong to a volume record that is named after its path, so rename
+        // that record too. The map gives, for each new path, the old path in the newest version.
         self.swap_volume_paths(moves.last_used_old_by_new);
         // The leader redeploys a project if the hash of its configuration changes, as it will with
         // the new paths. Mark the hash as unknown, so that the leader only records the next one.
@@ -340,11 +352,12 @@ impl ClusterBackup {
     }
 }
 
-/// Copies the records of backup repositories from the `newer` state into `volumes`, as far as they
-/// hold the data of one of those volumes.
+/// Copies records of backup repositories from the `newer` state into `volumes`. Skips the
+/// repositories that belong to none of the volumes in `volumes`.
 fn adopt_repositories(volumes: &mut Volumes, newer: &Volumes) {
-    // When a volume's data is replaced, as by an import, the volume gets a new number. Repositories
-    // whose newest backup still has the old data record the old number in `replaced_volume`.
+    // Suppose that an import has replaced the data of volume 3 in `newer`. The volume then has a
+    // new number. A repository whose newest backup is from before the import has `replaced_volume`
+    // 3.
     let replaced_volumes: BTreeSet<u64> =
         newer.repositories.values().filter_map(|repository| repository.replaced_volume).collect();
 
@@ -355,7 +368,8 @@ fn adopt_repositories(volumes: &mut Volumes, newer: &Volumes) {
         let by_name = volumes.by_name.get_key_value(repository.volume_name());
         let Some((name, volume)) = by_number.or(by_name) else { continue };
 
-        // For a replaced volume, take only the repositories with its old data.
+        // `volumes` describes the volume as it was before the import. So skip the repositories
+        // whose newest backup has the imported data.
         let was_replaced = replaced_volumes.contains(&volume.number);
         let has_old_data = repository.replaced_volume == Some(volume.number);
         if was_replaced && !has_old_data {
@@ -368,9 +382,11 @@ fn adopt_repositories(volumes: &mut Volumes, newer: &Volumes) {
 /// Converts `destination`, the bucket or folder from which the user restores, into the address and
 /// credentials with which nodes read the repositories there.
 ///
-/// `old_destination` is where the old cluster wrote these backups, if that is known. `key_secrets`
-/// names the secrets in which `disco restore` will store the bucket's access key, one for each
-/// project that uses the bucket. If a key is needed and the list is empty, this adds a name.
+/// `old_destination` is where the old cluster wrote these backups, if that is known.
+///
+/// A bucket's access key is kept in a secret. `key_secrets` lists the secrets in which `disco
+/// restore` will store that key. If a key is needed but the list is empty, this function adds a
+/// secret to it.
 fn repository_access(
     destination: &BackupDestination,
     old_destination: Option<&BackupDestination>,
@@ -388,10 +404,10 @@ fn repository_access(
         return RepositoryLocation::Bucket(Box::new(old.clone()));
     }
     if key_secrets.is_empty() {
-        // Name a new secret in the cluster's first project.
+        // No secret is known for this bucket. Use a fixed name in the cluster's default project.
         key_secrets.push(SecretName::new(ProjectName::FIRST, UNKNOWN_BUCKET_SECRET));
     }
-    // All these secrets get the same key, so any one will do.
+    // All these secrets get the same value, so use the first. `Bucket::key` is the secret's name.
     let SecretName { project, name } = key_secrets[0].clone();
     RepositoryLocation::Bucket(Box::new(Bucket {
         key: name,
@@ -434,15 +450,16 @@ fn move_mounted_paths(
     resolve: &impl Fn(&str) -> String,
     moves: &mut PathMoves,
 ) {
-    // Parse the generated file, named `LIST`, that describes the mounted paths. Its `on_node` has
-    // those that are bind-mounted instead of uploaded.
+    // Besides the user's files, a version has a generated file that describes its mounts. The
+    // constant `LIST` is that file's name. Parse it, and edit the bind mounts (`on_node`).
     let old_list = FileList::from_modules(files);
     let mut list = old_list.clone();
     let bind_mounts = &mut list.on_node;
     for (relative_path, absolute_path) in bind_mounts {
         let new_path = resolve(relative_path);
-        // If the folder has moved before, versions have different old paths. The newest version
-        // comes last, so its path wins.
+        // Record the reverse mapping too, from the new path to the old. If the folder has moved
+        // before, the versions have different old paths. The newest version comes last, so its path
+        // is kept.
         moves.last_used_old_by_new.insert(new_path.clone(), absolute_path.clone());
         // Subfolders with credentials are hidden from containers. Hide them at the new path too.
         for hidden in old_list.hidden.iter().filter(|hidden| contains(absolute_path, hidden)) {
@@ -484,10 +501,10 @@ fn service_and_volume_names(state: &State) -> BTreeSet<String> {
         .collect()
 }
 
-/// Compares the backups that a repository's record lists with the `snapshots` that really exist in
-/// the repository, and drops the listed backups that are missing.
+/// Corrects the record `repository`, given the ids of the `snapshots` that really exist in storage.
+/// Drops the backups that the record lists but that do not exist.
 ///
-/// Returns true if the repository certainly has snapshots that are newer than the record.
+/// Returns true if the storage certainly has snapshots that were made after the record was saved.
 fn reconcile_snapshots(repository: &mut Repository, snapshots: &[String]) -> bool {
     let exists = |id: &str| snapshots.iter().any(|snapshot| snapshot.starts_with(id));
     let was_list_complete = lists_all_snapshots(repository);
@@ -500,7 +517,8 @@ fn reconcile_snapshots(repository: &mut Repository, snapshots: &[String]) -> boo
         repository.newest = repository.older_backups.pop().map(|backup| BackupRecord {
             snapshot: backup.snapshot(),
             at_ms: backup.at_ms,
-            // The list of older backups has fewer details, so keep the other fields as they were.
+            // Only the id and time of the older backup are used. The other details are left over
+            // from the missing backup.
             ..missing
         });
     }
@@ -510,7 +528,8 @@ fn reconcile_snapshots(repository: &mut Repository, snapshots: &[String]) -> boo
 
     // An unlisted snapshot may be newer, so let the restore ask restic for the latest one.
     expect_newer_backups(repository);
-    // It is certainly newer if the list had all snapshots when the record was saved.
+    // If the record used to list every snapshot, the unlisted one must have been made later.
+    // Otherwise it may be an old one that the record had stopped listing.
     was_list_complete
 }
 

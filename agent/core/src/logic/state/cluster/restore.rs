@@ -158,8 +158,7 @@ impl ClusterBackup {
         }
     }
 
-    /// Points the mounts of uploaded files at the copies in the folder from which the user
-    /// restores.
+    /// Makes the restored services use the user's local copies of files that a deploy had uploaded.
     ///
     /// Suppose that a service mounts `./config`, which a deploy has uploaded as an archive. The
     /// user's copy has the same content but other modification times, so its archive has other
@@ -181,7 +180,8 @@ impl ClusterBackup {
                 return;
             }
             let Some(digests) = matching_content(service, mount) else {
-                // The user's folder lacks these files, so the mount waits for the next deploy.
+                // The user has no copy with the same content. Let the mount take whatever the next
+                // deploy uploads.
                 let last_upload = lists_by_project.get(&ProjectName::from_full_name(service));
                 expect_next_upload(mount, last_upload);
                 return;
@@ -194,7 +194,9 @@ impl ClusterBackup {
                 image.digest = digests.image;
             }
         });
-        // Keep the leader from redeploying these projects because of the new digests.
+        // The leader redeploys a project when the hash of its configuration changes, as it will
+        // with the new digests. Mark the hash as unknown, so that the leader only records the next
+        // one.
         state.mark_declaration_digests_unknown(changed_projects);
     }
 
@@ -299,15 +301,15 @@ impl State {
         for repository in volumes.repositories.values_mut() {
             repository.origin.get_or_insert(old_cluster);
 
-            // The node that had the folder belongs to the old cluster. `Mounted` keeps only the
-            // path, and means that the folder is read on whichever node has it.
+            // `Folder` names a node and a path, but that node belongs to the old cluster. Keep only
+            // the path (`Mounted`), so that any new node with this folder can read the repository.
             if let RepositoryLocation::Folder(_, path) = &repository.location {
                 repository.location = RepositoryLocation::Mounted(path.clone());
             }
 
-            // `disco restore` sets `found_at` for each repository that it finds and inspects. Any
-            // other may have snapshots that are newer than the cluster backup, so let the node that
-            // restores the volume look up the latest one.
+            // If `disco restore` has not inspected the repository, it may have snapshots that this
+            // record does not list. The node that restores the volume must then look for the latest
+            // snapshot.
             let was_inspected = repository.found_at.is_some();
             if !was_inspected {
                 expect_newer_backups(repository);
@@ -318,6 +320,7 @@ impl State {
             repository.failures = 0;
             repository.problem = String::new();
         }
+        // Link each repository to the volume of the same name.
         self.match_repositories_to_volumes();
     }
 

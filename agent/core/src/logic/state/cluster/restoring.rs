@@ -216,10 +216,12 @@ impl State {
         }
     }
 
-    /// Prepares the volume records of a restored cluster. Each volume stays assigned to its old
-    /// node until its data is back.
+    /// Prepares the volume records of a restored cluster. Until a volume's data is restored, its
+    /// record still names the node of the old cluster that held it.
     fn restore_volumes(&mut self, old_cluster: ClusterId) {
-        // Paths that every machine has, like `/tmp`, need no restore unless they were backed up.
+        // Bind-mounted host paths have volume records too. Find those of paths that every machine
+        // has, like `/tmp`. Unless they were backed up, there is nothing to restore, so they are
+        // dropped below.
         let has_backup = |number| {
             self.repositories_of(number).any(|(_, repository)| repository.newest.is_some())
         };
@@ -229,8 +231,9 @@ impl State {
             .map(|(_, volume)| volume.number)
             .collect();
         let Some(volumes) = &mut self.volumes else { return };
-        // Forget the trash, running moves, and everything else that is tied to the old nodes. That
-        // includes the cloud disks, which the old cluster may still use.
+        // Clear what only makes sense with the old nodes: the trash, the nodes' time zones, running
+        // moves, standby copies and mirrors. Also forget the cloud disks, which the old cluster may
+        // still use.
         (volumes.trashed, volumes.zones, volumes.moving, volumes.disks, volumes.standbys) =
             Default::default();
         volumes.mirrors = None;

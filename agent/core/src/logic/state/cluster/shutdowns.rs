@@ -70,8 +70,8 @@ impl State {
             return None;
         }
         if is_shutting_down {
-            // Record the shutdown only if the cluster asks this node for an announcement. It does
-            // so if that protects a volume, and enough managers are up to commit it.
+            // Not every shutdown is worth recording. `shutdown_order` is `None` if no volume would
+            // be restored elsewhere anyway, or if too few managers are up to commit the command.
             let should_announce = self.shutdown_order(node).is_some();
             return should_announce.then_some(Command::NodeShutdown { node, boot: Some(boot) });
         }

@@ -1,4 +1,8 @@
 //! Sets the cluster's time back when most voters' clocks agree on an earlier time.
+//!
+//! The cluster's time is the time stamp in the Raft log. If a wrong clock has pushed it ahead, the
+//! stored time stamps are ahead too. A `ClockSetBack` describes the step back, and its method
+//! `correct` moves one time stamp back by that step, if the stamp now lies in the future.
 
 use crate::logic::{
     kinds,
@@ -52,6 +56,9 @@ impl ClockSetBack {
         }
     }
 
+    /// Moves a service's time stamps back along with the cluster's time: those of its scheduled
+    /// runs, its completion, its deploys and failovers, and the backups that were made before its
+    /// updates.
     fn correct_service(self, service: &mut ServiceRecord) {
         if let Some(runs) = &mut service.runs {
             self.correct_runs(runs);
@@ -65,6 +72,8 @@ impl ClockSetBack {
         branches.for_each(|(_, branch)| self.correct(&mut branch.changed_ms));
 
         for update in service.update_backups.iter_mut().flatten() {
+            // There may be one backup from before this update, and one from before an earlier,
+            // failed update.
             let backups = update.before_update.iter_mut().chain(&mut update.before_earlier_update);
             backups.for_each(|backup| self.correct(&mut backup.at_ms));
             if let UpdateBackupStep::Requested(at) = &mut update.step {
@@ -73,8 +82,10 @@ impl ClockSetBack {
         }
     }
 
-    /// Corrects the time stamps of volumes and their backups. `corrects_restores` is false under
-    /// the rules of older releases, which corrected `restored_ms` only for volumes in the trash.
+    /// Moves the time stamps of volumes and their backups back along with the cluster's time.
+    ///
+    /// Older releases did not correct `restored_ms` of volumes outside the trash. All managers must
+    /// compute the same state, so `corrects_restores` is false until the whole cluster is upgraded.
     fn correct_volumes(self, volumes: &mut Volumes, corrects_restores: bool) {
         volumes
             .standbys
@@ -83,7 +94,8 @@ impl ClockSetBack {
             .for_each(|(_, standby)| self.correct(&mut standby.changed_ms));
         volumes.by_name.values_mut().for_each(|volume| self.correct(&mut volume.created_ms));
         if corrects_restores {
-            // A restored volume finds its backup by this time, and backups are corrected below.
+            // `restored_ms` is the time of the backup from which the volume was restored. That
+            // backup's own time is corrected below, and the two must stay equal.
             for volume in volumes.by_name.values_mut() {
                 volume.restored_ms.iter_mut().for_each(|at| self.correct(at));
             }
@@ -114,6 +126,7 @@ impl ClockSetBack {
             self.correct(last_ms);
         }
         repository.verified_ms.iter_mut().for_each(|at| self.correct(at));
+        // `read_until_ms` marks how far the periodic verification of the repository has come.
         [&mut repository.damaged_ms, &mut repository.read_until_ms]
             .into_iter()
             .flatten()
@@ -123,11 +136,14 @@ impl ClockSetBack {
             .iter_mut()
             .chain(&mut repository.last_before_data_loss)
             .for_each(|backup| self.correct(&mut backup.at_ms));
+        // A backup's `round_ms` is the time at which the schedule requested it.
         let rounds = repository.older_backups.iter_mut().map(|backup| &mut backup.round_ms);
         rounds
             .chain([&mut repository.newest_round_ms, &mut repository.due_round_ms])
             .flatten()
             .for_each(|at| self.correct(at));
+        // A pending cleanup refers to the newest backup that it will delete, which is no longer
+        // listed.
         let unlisted = repository.pruning.iter_mut().flat_map(|pruning| &mut pruning.up_to);
         repository
             .older_backups

@@ -52,14 +52,17 @@ impl State {
                 if !self.takes_tasks(self.nodes.get(&node)?) || self.retiring.is_some() {
                     return None;
                 }
+                // Begin to drain the node.
                 self.node_drain(node, true);
                 self.retiring = Some(node);
             }
             LoadChange::Keep => {
                 let node = self.retiring.take()?;
+                // Cancel the drain.
                 self.node_drain(node, false);
             }
             LoadChange::End(remaining_nodes) => {
+                // `remaining_nodes` is the size of the cluster without this machine.
                 self.terminate_drained_machine(remaining_nodes)?;
             }
         }
@@ -96,9 +99,11 @@ impl State {
     /// db`. Returns `None` if the node has none. No user confirms a scale-down, so this is stricter
     /// than the check before a manual removal.
     pub(crate) fn data_preventing_scale_down(&self, node: NodeId) -> Option<String> {
+        // Volumes, and copies of volumes such as backups.
         if let Some(data) = self.volume_data_on(node) {
             return Some(data);
         }
+        // The node reports a Docker daemon, whose containers Disco does not manage.
         if self.nodes.get(&node).is_some_and(|record| record.docker.is_some()) {
             return Some("Docker's containers".to_owned());
         }
@@ -111,9 +116,11 @@ impl State {
                 return Some(format!("the writable bind mount {path}"));
             }
         }
+        // The only copy of a mounted folder, or a socket, network or device that a task needs.
         if let Some(obstacle) = self.obstacle_to_removal(node) {
             return Some(obstacle.what);
         }
+        // Data that a task keeps inside its container, without a volume.
         self.tasks.on(node).find_map(|task| self.files_to_keep(task))
     }
 

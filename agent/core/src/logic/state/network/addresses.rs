@@ -181,7 +181,8 @@ impl State {
             .filter(|task| is_confirmed_stopped(task) && task.address.is_some());
         let best = stopped.min_by_key(|task| {
             let is_predecessor = Some(task.number) == predecessor;
-            // A task that keeps files for a future task should pass its address to that task too.
+            // A stopped task may be keeping its files for its own replacement, which should get its
+            // address too. So take the address of such a task only as a last resort.
             let is_reserved = task.files_for_successor.is_some();
             (!is_predecessor, is_reserved)
         });
@@ -265,12 +266,14 @@ impl State {
         };
         let taken: BTreeSet<u16> = siblings().map(|task| self.ordinal_of(task.number)).collect();
 
-        // First choice: the ordinal of the task that this one replaces.
+        // First choice: the ordinal of the task that this one replaces, and whose files it
+        // inherits.
         let of_predecessor =
             new_task.inherits_files_from.map(|predecessor| self.ordinal_of(predecessor));
 
-        // Second choice: the number at the end of the task's host name. Otherwise `shop-web-2`
-        // could be the host name of one task, and the Compose name of another.
+        // Second choice: the number at the end of the task's host name, by default the task's
+        // number. If the host name is `shop-web-2`, the ordinal 2 makes both names lead to the same
+        // task.
         let host_name_suffix = new_task.hostname_suffix.unwrap_or(new_task.number.0);
         let of_host_name = (1..=replicas).find(|ordinal| u64::from(*ordinal) == host_name_suffix);
 

@@ -214,8 +214,9 @@ impl State {
         let Some(current_value_id) = self.secret_version_id(secret) else {
             return Some(secret.missing());
         };
-        // `record` holds the result of checking the secret: a problem, or a valid certificate. It
-        // may be about an earlier value, so use it only if the ID matches.
+        // `record` holds the result of the last check of the secret: a problem, or a valid
+        // certificate. Both carry the ID of the value that was checked. Ignore a result for an
+        // earlier value.
         let record = self.certificate(host)?;
         if let Some(problem) = &record.problem
             && problem.source.as_ref() == Some(&current_value_id)
@@ -225,7 +226,7 @@ impl State {
                 secret.name, problem.reason
             ));
         }
-        // For a supplied certificate, the field `authority` holds that ID instead of an ACME URL.
+        // A problem has the ID in `source`. A supplied certificate has it in `authority`.
         let issued =
             record.issued.as_ref().filter(|issued| issued.authority == current_value_id)?;
 

@@ -78,11 +78,14 @@ impl<'a> NameClaims<'a> {
         Ok(())
     }
 
-    /// Checks that a host whose certificate a user supplies is used by only one project. Otherwise
-    /// one project could replace the certificate of another project, or stop its renewal.
+    /// Refuses a host name that one project uses while another project supplies the TLS certificate
+    /// for it. A host has only one certificate, so one project could otherwise replace the other's
+    /// certificate, or stop its renewal.
     fn check_certificates_stay_in_project(&self) -> Result<(), String> {
         for (name, service) in &self.name_owners {
             let host = &name.host;
+            // `rival` is the service that supplies a certificate for this host. `service` uses the
+            // host.
             let Some((rival, _)) = self.supplied_certificates.get(host.as_str()) else { continue };
             if ProjectName::from_full_name(rival) != ProjectName::from_full_name(service) {
                 let rival = self.project.short_name(rival);

@@ -1,8 +1,10 @@
 //! Computes a node's link table, which lists the connections that the node must forward and accept.
 //!
-//! A *link* lets a task (one replica of a service) connect to another service on any node. Tasks
-//! that are *attached* to the cluster's overlay network reach each other through it. All other
-//! connections go through a proxy on each node. The ingress is each node's HTTP reverse proxy.
+//! A *link* lets a task (one replica of a service) connect to another service on any node. A task
+//! is *attached* if it has joined the cluster's overlay network. Two attached tasks connect
+//! directly. All other connections go through a proxy on each node. The ingress is each node's HTTP
+//! reverse proxy. A service can also wrap a container that a node's Docker daemon runs, instead of
+//! having tasks.
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -59,8 +61,8 @@ impl State {
         // The ports of the services that the ingress asks to authenticate requests.
         let auth_ports = self.auth_ports();
 
-        // List the Docker containers that services stand for. Their addresses are left as `None`,
-        // because the node looks them up in its own Docker daemon.
+        // If the node has a Docker daemon, list the Docker containers that services wrap. The
+        // addresses stay `None`, because the node asks its daemon for them.
         if let Some(node) = self.nodes.get(&node).filter(|node| node.docker.is_some()) {
             table.containers =
                 self.containers_sought(node).into_iter().map(|name| (name.clone(), None)).collect();
@@ -68,6 +70,7 @@ impl State {
 
         let mut callers = Callers::new();
         self.add_task_links(node, &local, &mut table, &mut callers);
+        // Let clients from outside the cluster reach the public services.
         self.add_visitor_access(node, &local, &auth_ports, &mut table, &mut callers);
         for ((service, target), nodes) in callers {
             table.callers.push(AllowedCaller {
@@ -79,8 +82,11 @@ impl State {
 
         self.add_forwarded_ports(node, &local, &mut table);
         self.add_ipv6_and_firewall_ports(node, &mut table);
+        // The IP addresses to which services bind published ports, like `127.0.0.1` in
+        // `127.0.0.1:80:80`.
         table.port_addresses = self.specific_bind_addresses();
 
+        // So far the table only names services. Add where each of them runs.
         self.with_destinations(node, &auth_ports, table)
     }
 
@@ -107,6 +113,8 @@ impl State {
                 local.unattached.insert(&task.service);
             }
         }
+        // A service that wraps a container of the node's Docker daemon has no task. Docker runs
+        // that container outside the overlay network.
         if self.nodes.get(&node).is_some_and(|node| node.docker.is_some()) {
             let in_docker = self
                 .services
@@ -142,6 +150,7 @@ impl State {
         let calls_local_service = |spec: &ServiceSpec| {
             spec.link_targets().map(|target| self.network_owner_or_self(target)).any(is_local)
         };
+        // Find the tasks on other nodes that link to a service on this node.
         let remote_callers = self
             .services_with(calls_local_service)
             .into_iter()
@@ -157,6 +166,7 @@ impl State {
             let Some(links) = self.spec_of(task).and_then(|spec| spec.links.as_ref()) else {
                 continue;
             };
+            // A task's node reports an `attachment` once the task has joined the overlay network.
             let is_caller_unattached = task.last_report.attachment.is_none();
 
             // Links are opened in the task's network namespace, which an ended task no longer has.
@@ -165,7 +175,8 @@ impl State {
 
             for (index, (name, target)) in links.iter().enumerate() {
                 let target = self.network_owner_or_self(target);
-                // Incoming: the target runs here, and either it or the caller is unattached.
+                // Incoming: the target runs here. Connections to it go through the proxy if the
+                // target is unattached (first condition), or if the caller is (second condition).
                 let arrives_through_proxy =
                     local.unattached.contains(target) || (is_caller_unattached && is_local(target));
                 if arrives_through_proxy {
@@ -188,9 +199,9 @@ impl State {
 
     /// Lets visitors, the clients from outside the cluster, reach public services through `node`.
     ///
-    /// `local` lists the services on this node. `auth_ports` has an entry for each service that the
-    /// ingress calls to authenticate visitors. `callers` is the node's access list, with an entry
-    /// for each pair of a caller and a local service that it may call.
+    /// `local` lists the services on this node. `auth_ports` lists the services that the ingress
+    /// calls to authenticate visitors. `callers` is the node's access list, which says who may call
+    /// which local service. This function adds the visitors to that list.
     fn add_visitor_access<'a>(
         &'a self,
         node: NodeId,
@@ -208,8 +219,9 @@ impl State {
                 table.ingress.push(name.clone());
             }
 
-            // If a public service runs here, accept the visitors that other nodes forward to it. It
-            // can be a container in the node's own Docker, or a task.
+            // If a public service runs here, accept the visitors that other nodes forward to it.
+            // The service either wraps a container of this node's Docker daemon, or has a task
+            // here. For a task, only TCP ports count, because the proxy carries no UDP.
             let is_public_container = self.is_docker_container_on(spec, node)
                 && (is_called_by_ingress || spec.has_public_port());
             let has_public_tcp_port = || self.public_ports(spec).any(|port| !port.udp);
@@ -224,7 +236,8 @@ impl State {
     /// Adds to `table` the public ports that the node opens on behalf of services without a task
     /// there, in order to forward their traffic to other nodes.
     fn add_forwarded_ports(&self, node: NodeId, local: &LocalServices, table: &mut LinkTable) {
-        // The node cannot forward the ports that its own tasks occupy.
+        // The node cannot forward the ports that its own tasks occupy. Group those by public port
+        // number, which is `None` for a port that is not published.
         let mut occupied: BTreeMap<Option<u16>, Vec<&PortSpec>> = BTreeMap::new();
         let local_specs = self
             .tasks
@@ -239,6 +252,8 @@ impl State {
             if local.with_tasks.contains(name.as_str()) {
                 continue;
             }
+            // Nor can it open a port that another program holds. A conflict on IPv6 alone does not
+            // count, because the port still works for IPv4.
             let held_by_other_programs: BTreeSet<&PublishedPort> = self
                 .ports_in_use(name, node)
                 .filter(|conflict| !conflict.only_ipv6)
@@ -246,9 +261,10 @@ impl State {
                 .collect();
 
             for port in &service.spec().ports {
-                // The proxy carries no UDP, so a UDP port needs a task that packets can be routed
-                // to.
+                // The proxy carries no UDP, so a UDP port needs a task to which the kernel can
+                // route packets.
                 let can_forward = !port.udp || self.tasks_of(name).any(TaskRecord::is_routed);
+                // A port in host mode is opened only on the nodes that run a task of its service.
                 if !can_forward || port.is_host_mode() || self.has_stopped(name) {
                     continue;
                 }
@@ -267,12 +283,17 @@ impl State {
         }
     }
 
-    /// Completes a node's link table, which so far names services but does not say where they run.
+    /// Completes a node's link `table`, which so far names services but does not say where they
+    /// run.
     ///
-    /// This adds `network`, the node's view of the overlay network; `sleepable_tasks`, its tasks
-    /// that are stopped while idle; and `targets`, the current endpoints of every service
-    /// mentioned. `auth_ports` has the ports on which login services authenticate requests for the
-    /// ingress.
+    /// Fills in three fields:
+    /// - `targets`: the current endpoints of every service that the table mentions.
+    /// - `network`: the part of the overlay network that the node must know.
+    /// - `sleepable_tasks`: the node's tasks that are stopped while idle, and woken by a
+    ///   connection.
+    ///
+    /// The ingress can call a service to authenticate a request. `auth_ports` has the ports of
+    /// those services.
     fn with_destinations(
         &self,
         node: NodeId,
@@ -297,7 +318,8 @@ impl State {
 
         let mut targets: BTreeMap<String, LinkDestination> =
             names.into_iter().map(|name| (name.clone(), self.link_destination(name))).collect();
-        // The ingress of any node may call an authentication port, so open it to all nodes.
+        // Every node's ingress may call an authentication port. So add it to `public_ports`, the
+        // ports that any node may connect to.
         for (name, target) in &mut targets {
             if let Some(ports) = auth_ports.get(name.as_str()) {
                 target.public_ports.extend(ports);
@@ -324,7 +346,8 @@ impl State {
     /// The ids and addresses of the nodes that may connect to this node's tasks, or send packets to
     /// it. `table` is this node's link table.
     pub fn nodes_calling(&self, node: NodeId, table: &LinkTable) -> BTreeMap<NodeId, String> {
-        // A caller with an empty service name stands for visitors, whose connections any node may
+        // `table.callers` lists who may call this node's services, and from which nodes. An entry
+        // with an empty service name admits clients from outside the cluster, which any node may
         // forward.
         let may_call = |candidate: &NodeId| {
             table
@@ -332,6 +355,8 @@ impl State {
                 .iter()
                 .any(|caller| caller.service.is_empty() || caller.nodes.contains(candidate))
         };
+        // Peers are the nodes with which this node exchanges packets in the overlay network, if it
+        // has one.
         let is_peer = |candidate: &NodeId| {
             table.network.iter().any(|network| network.peers.contains_key(candidate))
         };
@@ -351,6 +376,7 @@ impl State {
         let spec = self.services.get(service).map(ServiceRecord::spec).filter(is_reachable);
         let public = spec.into_iter().flat_map(|spec| self.public_ports(spec));
         let answering_tasks = self.tasks_taking_connections(service);
+        // If the service wraps a Docker container, this is the endpoint of that container.
         let in_docker = spec.and_then(|spec| self.docker_endpoint(spec));
         LinkDestination {
             is_starting: answering_tasks
@@ -361,6 +387,7 @@ impl State {
                 .filter_map(|task| self.endpoint(task))
                 .chain(in_docker)
                 .collect(),
+            // The name of the wrapped Docker container, if any.
             container: spec.and_then(|spec| Some(spec.docker.as_ref()?.container.clone())),
             external: spec.and_then(|spec| spec.external.clone()),
             public_ports: public.filter(|port| !port.udp).map(|port| port.number).collect(),
@@ -472,6 +499,7 @@ impl State {
     /// directly at its own address in the overlay network. Returns `None` if its spec or its node
     /// is gone.
     fn endpoint(&self, task: &TaskRecord) -> Option<TaskEndpoint> {
+        // Only check that the task's spec still exists.
         self.spec_of(task)?;
         let node_address = self.nodes.get(&task.node)?.address.clone();
         // The overlay address is usable only if the kernel routes packets to it.
@@ -479,7 +507,8 @@ impl State {
 
         // A node reports listening ports only for a task that has its own network namespace.
         let is_in_own_namespace = task.last_report.listening.is_some();
-        // Until that report arrives, `ports_of` returns the node's ports, not the container's.
+        // A task with an overlay address listens on ports inside its own namespace. If its node has
+        // not reported them yet, `ports_of` would return ports of the host. List none instead.
         let are_ports_unknown = overlay_address.is_some() && !is_in_own_namespace;
         let ports = if are_ports_unknown { BTreeMap::new() } else { self.ports_of(task) };
 

@@ -1,9 +1,10 @@
 //! Public ports: the ports that a service publishes on the nodes, like `docker run -p`.
 //!
 //! Every node opens such a port and forwards it to the service's tasks (replicas), so only one
-//! service may have it. In host mode, only the nodes that run a task open it. A node reports a port
-//! that another program holds, and leaves it alone. `allows(kinds::PORTS)` is true once the whole
-//! cluster is upgraded to a release with these rules.
+//! service may have it. If another program already holds the port, the node reports a conflict.
+//!
+//! `allows(kinds::PORTS)` is true once the whole cluster runs a release that detects such
+//! conflicts, and that opens public ports for IPv6 too.
 
 use crate::logic::{
     kinds,
@@ -249,6 +250,7 @@ impl State {
             }
         }
         for service in self.services_of(project) {
+            // A conflict on IPv6 alone blocks nothing, because the port still works for IPv4.
             let has_conflict =
                 service.ports_in_use.iter().flatten().any(|(_, conflict)| !conflict.only_ipv6);
             if has_conflict && matches!(service.rollout, Rollout::Stopped(_)) {
@@ -333,10 +335,13 @@ impl State {
         })
     }
 
-    /// Returns the public ports that will also be opened for IPv6 when the current upgrade is
-    /// finished, as texts like `port 22/tcp of git`, so that the user can be told beforehand.
+    /// Returns the public ports that are open only for IPv4 because the cluster's upgrade is not
+    /// finished, as texts like `port 22/tcp of git`. Finishing the upgrade opens them for IPv6 too,
+    /// so the user is told beforehand.
     pub(crate) fn ports_without_ipv6(&self) -> Vec<String> {
         let mut descriptions = Vec::new();
+        // There is nothing to tell if the upgrade is finished, or if this is a local cluster whose
+        // nodes all have loopback addresses.
         if self.allows(kinds::PORTS) || !self.has_non_loopback_nodes() {
             return descriptions;
         }
@@ -363,12 +368,17 @@ impl State {
     /// opened for IPv6 too.
     pub(super) fn add_ipv6_and_firewall_ports(&self, node: NodeId, table: &mut LinkTable) {
         if self.allows(kinds::PORTS) {
+            // If a task fails to start, have the node check whether another program holds its
+            // ports.
             self.add_ports_to_check(node, table);
+            // Most containers listen only on IPv4. Find their public ports, and have the node
+            // accept IPv6 connections on those and forward them.
             let ports = self.ports_to_forward_from_ipv6(node, table);
             self.publish_on_ipv6(node, ports, table);
         }
 
-        // Let the firewall close the containers' unpublished ports, except to the cluster's nodes.
+        // List the containers' unpublished ports in `closed_ports`, which the firewall blocks. Then
+        // add an exception for the cluster's own nodes.
         for task in self.tasks.on(node) {
             if let Some(spec) = self.spec_of(task) {
                 self.add_closed_ports(task, spec, table);

@@ -17,9 +17,12 @@ const REDIRECTS_MAX: usize = 10;
 type Hosts = BTreeMap<String, Vec<(PublicName, Option<PublicName>)>>;
 
 impl State {
-    /// Checks the HTTP routes of a project's declaration: that they lead to existing ports and
-    /// services, that their redirects end, and that the options of all routes fit into a node's
-    /// table. `services` are all services that the project will have.
+    /// Checks the HTTP routes that a project declares. `services` are all services that it will
+    /// have.
+    ///
+    /// Each route must lead to an existing port and service, and redirects must not loop. The
+    /// options of all routes also have a size limit, because they are sent to each node's proxy in
+    /// one message.
     pub(super) fn check_routes(
         &self,
         project: &ProjectName,
@@ -47,6 +50,8 @@ impl State {
         }
 
         for (name, spec) in services {
+            // Check only explicit `routes`. A service can also list just its host names, from which
+            // `all_routes` derives default routes.
             let Some(public) = spec.public.as_ref().filter(|public| public.routes.is_some()) else {
                 continue;
             };
@@ -57,6 +62,8 @@ impl State {
                 .map_err(|reason| format!("service `{}`: {reason}", project.short_name(name)))?;
         }
 
+        // The message mentions `down`, the option with the page that is shown while a service is
+        // down.
         if options_bytes > ROUTE_OPTIONS_BYTES_MAX {
             return Err(format!(
                 "the options of all public names would have {options_bytes} bytes, but at most \

@@ -198,6 +198,7 @@ impl State {
         let ready_tasks = self.tasks_taking_connections(name);
         let mut entry = NetworkService {
             blocks: book.blocks_of(name).collect(),
+            // The addresses that get new connections. They are normally chosen from `ready_tasks`.
             backends: self.routing_targets(name, &ready_tasks),
             is_proxied: self.is_reached_through_proxy(name, spec),
             name_servers: options.map(|options| options.dns.clone()).unwrap_or_default(),
@@ -208,6 +209,8 @@ impl State {
             ..NetworkService::default()
         };
         self.merge_links_and_aliases(&running_specs, &mut entry);
+        // List the addresses of all tasks, ready or not. The last argument says whether a ready
+        // task exists that can take over the clients of a stopping one.
         entry.task_addresses = self.task_addresses(name, &entry.backends, !ready_tasks.is_empty());
 
         // DNS normally answers with the service's virtual address. For a single task or a Compose
@@ -300,11 +303,11 @@ impl State {
         for task in self.tasks_of(service) {
             let Some(address) = self.current_task_address(task) else { continue };
 
-            // A task stays if it is not being stopped, and has neither ended nor lost its node.
+            // `stays` is false if the task is being stopped, has ended, or has lost its node.
             let stays = self.should_keep_serving(task) && self.is_alive(task);
-            // Redirect only if another task can take over. A stopping task that is still among the
-            // `routing_targets` is covering for a replacement that does not listen yet, so leave
-            // it.
+            // Redirect a leaving task's clients only if another task can take them. Do not redirect
+            // while the leaving task still gets new connections, which it does until its
+            // replacement listens.
             let is_redirected =
                 !stays && has_answering_tasks && !routing_targets.contains(&address);
             // The DNS name `tasks.SERVICE` lists the tasks that have a process, or get one when
@@ -314,7 +317,8 @@ impl State {
                 task: task.number,
                 node: task.node,
                 address,
-                // Whether the kernel delivers connections for this address straight to this task.
+                // The kernel delivers connections straight to the task, unless the task has no
+                // route, needs the proxy to wake it, or is redirected.
                 is_direct: task.is_routed() && !self.may_sleep(task) && !is_redirected,
                 runs: is_listed_in_dns,
                 names: self.names_of(task),
@@ -332,9 +336,9 @@ impl State {
     /// The kernel tries no second task after a refused connection. So tasks that listen on the
     /// service's first port are preferred, then tasks that listen on any port.
     fn routing_targets(&self, service: &str, answering: &[&TaskRecord]) -> Vec<Ipv4Address> {
-        // If no task is fit, try those that had a process when their node was lost, which is why
-        // they no longer count as alive. Perhaps only the node's daemon is down, and they still
-        // run.
+        // A last resort, used only if `answering` is empty: the tasks on lost nodes that had a
+        // process at their last report. Perhaps only the node's daemon is down, and these tasks
+        // still run.
         let on_lost_nodes = self.tasks_of(service).filter(|task| {
             answering.is_empty()
                 && task.should_run

@@ -77,7 +77,8 @@ impl State {
                 users.flat_map(|spec| self.architectures_for_service(spec)).collect();
             (name.clone(), architectures)
         };
-        // Only the cluster's first project can set build options. The others use the stored ones.
+        // Build options apply to the whole cluster, and only its default ("first") project sets
+        // them. For any other project, read them from the default project's record, `self.script`.
         let options = if project.is_first() { &declared.builds } else { &self.script.builds };
         // `BUILDER` is the name of the builder image, which may not have been pushed yet.
         let builder_architectures =
@@ -87,7 +88,8 @@ impl State {
             needed_architectures: local_images.iter().map(with_architectures).collect(),
             node_architectures: self.architectures_of_nodes(&|_| true),
             builder_architectures: builder_architectures.unwrap_or_default(),
-            // Whether one of the project's own services runs in the builder image.
+            // If a service uses the builder image, the client must push that image even if it
+            // builds nothing.
             runs_builder: declared.services.values().any(|spec| uses_image(spec, BUILDER)),
             ..PlannedBuilds::default()
         }
@@ -196,8 +198,9 @@ impl State {
             .into_iter()
             .map(|(name, limit)| (format!("BUILD_{name}"), limit.to_string()))
             .chain(user_namespace.map(|mode| ("BUILD_USER_NAMESPACE".into(), mode.into())));
-        // Without a memory limit in the spec, the node sets `BUILD_MEMORY` to its free memory. A
-        // node with an older release does not, so the value above applies there.
+        // If the user has set no memory limit, leave it out of the spec. The node then overwrites
+        // `BUILD_MEMORY` with its free memory. A node with an older release keeps the default from
+        // above, which is half of its memory.
         let memory_limit = if self.allows(kinds::MEMORY_OPTIONS) {
             options.memory
         } else {

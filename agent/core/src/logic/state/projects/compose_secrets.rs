@@ -63,17 +63,21 @@ impl State {
             };
             // Both values are encrypted, and equal values encrypt to the same bytes.
             let has_same_value = stored.sealed == **secret.value;
+            // The user may have overridden a variable inside this value, like `${PASSWORD}`. Do not
+            // roll back to a secret that lacks the variable's position, because the override would
+            // be lost.
             if is_rollback && self.would_lose_override(project, stored, secret) {
                 changes.not_rolled_back.push(name.clone());
                 continue;
             }
-            // A rollback keeps a value that did not come from a Compose file.
+            // Nor roll back a value that did not come from a Compose file, such as one set by hand.
             if is_rollback && stored.stack().is_none() {
                 if !has_same_value {
                     changes.not_rolled_back.push(name.clone());
                 }
                 continue;
             }
+            // `composition` says where Compose variables occur in the value.
             let is_unchanged = has_same_value
                 && stored.stack() == Some(&secret.stack)
                 && stored.composition.as_deref() == secret.composition.as_ref();
@@ -145,8 +149,8 @@ impl State {
             };
             self.store_secret(SecretName::new(project.clone(), &name), record);
         }
-        // Replace the tasks. All services whose option `restart.with` names a replaced service
-        // restart too.
+        // Replace the tasks. Services that name an affected service in `restart.with` restart too.
+        // The last argument allows that even while such a service is initializing a new volume.
         self.replace_tasks_using_secrets(project, &changed, InitializingDependents::Restart);
 
         // Remember each stack's volumes, so that its secrets are kept as long as they have data.
@@ -214,8 +218,8 @@ impl State {
         script.stack_volumes.take_if(|by_stack| by_stack.is_empty());
     }
 
-    /// Returns the project's secrets that can be deleted: a Compose stack has set them, the
-    /// deployed version no longer does, and nothing else needs them.
+    /// Returns the project's secrets that can be deleted. These came from a Compose file, but are
+    /// not part of the deployed version any more, and nothing else needs them.
     fn obsolete_stack_secrets(&self, project: &ProjectName) -> BTreeSet<String> {
         let Some(script) = self.script_of(project) else { return BTreeSet::new() };
         let Some(deployed) = script.deployed() else { return BTreeSet::new() };
@@ -229,9 +233,9 @@ impl State {
         if obsolete.is_empty() {
             return BTreeSet::new();
         }
-        // A version that deploys only some services, like `disco up web`, has only their secrets.
-        // The others may still be needed. (Versions from old Disco releases have no `effect`, the
-        // record of what they changed, and count as complete.)
+        // A deploy like `disco up web` carries only the secrets of `web`, so a secret that it lacks
+        // may still be needed. The test of `effect` excludes versions from old Disco releases,
+        // which lack that field and always count as complete.
         let is_partial = deployed.effect.is_some() && !deployed.scope().only.is_empty();
         if is_partial {
             return BTreeSet::new();

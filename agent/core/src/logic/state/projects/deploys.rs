@@ -63,18 +63,19 @@ impl State {
         Some(service.deploy.get_or_insert_default())
     }
 
-    /// Returns the options that the task of a deploy service gets: those of `cluster.deploy()`,
-    /// completed with facts that only the cluster knows. Returns `None` for any other service.
+    /// Returns the deploy options (a `DeploySource`) for the task of a deploy service. These are
+    /// the options of `cluster.deploy()`, plus facts that only the cluster knows. Returns `None`
+    /// for any other service.
     pub(crate) fn source_for_task(&self, service: &ServiceRecord) -> Option<DeploySource> {
         let mut source = service.spec().deploy.as_deref()?.clone();
-        // The user's variables reach the task with a prefix, as `APPLY_NAME`, whether they are
-        // secret or not. Only those that are not secret may become build arguments, so list their
-        // names. The spec's `env` has just those, because secrets are in another field.
+        // The task gets each of the user's variables with a prefix: `FOO` arrives as `APPLY_FOO`.
+        // It must not pass secret ones to image builds, so tell it which names are safe. Those are
+        // the ones in `env`, because a spec keeps its secrets elsewhere.
         let plain_variables =
             service.spec().env.keys().filter_map(|name| name.strip_prefix(APPLY_PREFIX));
         source.build_args.get_or_insert_default().extend(plain_variables.map(String::from));
-        // A preview first gets production's public host name, so that its files produce the same
-        // services as in production. A later step rewrites all host names for the preview.
+        // A preview is first evaluated with production's public host name, so that it declares the
+        // same services as production. A later step replaces the host names with the preview's own.
         if let Some(preview) = self.preview_info(&source.project())
             && let Some(production_name) = self.deploy_public_name(&preview.parent)
         {
@@ -238,8 +239,10 @@ impl State {
             return superseded_refusal();
         }
 
-        // If the attempt fails, the project falls back to the version that is running now. But if
-        // that version came from git, and no commit has succeeded yet, it is not known to work.
+        // `fallback` is the version to return to if the attempt fails. Unless one is set already,
+        // use the running version. But a version is stored before its services become healthy. So
+        // if it came from git, and no commit has succeeded yet (`record.deployed`), it may be
+        // broken.
         let is_unproven = is_deployed_from_git && record.deployed.is_none();
         if record.fallback.is_none() && !is_unproven {
             record.fallback = running_number;
@@ -250,7 +253,8 @@ impl State {
             _ => 1,
         };
         record.current_attempt = Some(DeployAttempt { index, commit, tries, first_event });
-        // Forget the previous attempt's outcome, and any deploy that a user has made since.
+        // Forget which commit was last finished with, and that a user may have deployed by hand
+        // since.
         record.settled_commit = None;
         record.has_manual_apply = false;
         if tries > TRIES_MAX {

@@ -90,8 +90,9 @@ impl State {
         let services = services.iter().collect();
         // The version's `scope` holds the options of its deploy command, such as `--share`.
         let declared = Environment { project: project.clone(), scope: version.scope(), services };
-        // If this project is a staging copy, find its production project. Judge by the new version
-        // first. That may have renamed all services, so judge by the deployed ones next.
+        // If this project is a staging copy, find its production project. The search compares
+        // services, among other things. It can fail if the new version renames them all, so try
+        // again with the services that are deployed now.
         let production =
             self.production_of(&declared).or_else(|| self.production_of_project(project));
         let other_environments = self.claims_of_other_environments(&declared, production.as_ref());
@@ -136,7 +137,9 @@ impl State {
         declared: &Environment,
         production: Option<&ProjectName>,
     ) -> Vec<(ProjectName, BTreeSet<Claim>)> {
-        // A staging copy may resemble either the new services, or those that production runs now.
+        // Unless a project was explicitly deployed as a staging copy, it is recognized by its name,
+        // and by coming from the same git repository or Compose file as production. The new deploy
+        // may change that, so compare with both `declared` and the running production.
         let running_production = self.environment(production.unwrap_or(&declared.project));
         let is_staging_copy = |other: &Environment| {
             self.is_staging_of(other, declared) || self.is_staging_of(other, &running_production)
@@ -161,6 +164,7 @@ impl State {
         version: &ModuleSet,
         services: &BTreeMap<String, ServiceSpec>,
     ) -> Result<(), String> {
+        // `separation` knows which environment holds each claim, and which claims may be shared.
         let separation = self.claim_rules(project, version, services);
         let claims: BTreeSet<Claim> =
             services.values().flat_map(|spec| Claim::all_for_service(project, spec)).collect();
@@ -179,7 +183,9 @@ impl State {
         let conflicts = refused
             .iter()
             .map(|(claim, holder)| format!("{claim} of {}", project_in_message(holder)));
-        // The message has only one piece of advice, which fits the conflict that it lists last.
+        // `means` completes the advice "give each environment its own, with ... in the Compose
+        // file". There is room for only one piece of advice, so it fits the conflict that is listed
+        // last.
         let means = match last_claim {
             Claim::Host(_) if separation.is_from_git => {
                 "`public` in its cluster.deploy(), a variable"
@@ -195,8 +201,9 @@ impl State {
         ))
     }
 
-    /// Predicts whether `production`, which has not been deployed yet, will need the host name,
-    /// path or volume that this `version` of `staging` wants to `claim`.
+    /// Predicts whether `production`, which is not deployed yet, will need the same host name, path
+    /// or volume as `staging`. `claim` is that resource, and `version` is the deploy of `staging`
+    /// that uses it.
     ///
     /// If both deploy from git, they will run the same files. So the answer is yes, unless there is
     /// a sign that the claimed name is specific to staging.
@@ -223,11 +230,15 @@ impl State {
         let uses_other_files = staging_options.folder != production_options.folder
             || staging_options.compose != production_options.compose;
 
+        // For example, `test.example.com` may come from a variable `SUBDOMAIN=test` that only
+        // staging has.
         let comes_from_staging_variable = contains_staging_variable(
             claim.name(),
             staging_service.spec(),
             production_service.spec(),
         );
+        // The last test finds scripts that read the project's name, and so can choose other
+        // resources for each environment.
         let may_be_specific_to_staging = comes_from_staging_variable
             || is_configured_host
             || contains_staging_suffix(claim.name(), staging)
@@ -255,6 +266,8 @@ impl State {
         let selects_services = |version: &&ModuleSet| !version.scope().only.is_empty();
         let partial_next_id = next.filter(selects_services).map(|next| next.version);
 
+        // Save the claims in the running version, and in the next one if it is partial. The field
+        // `version` is a version's id.
         let Some(project_record) = self.script_mut(project) else { return };
         for stored in &mut project_record.versions {
             if [deployed_id, partial_next_id].contains(&Some(stored.version)) {

@@ -30,8 +30,9 @@ impl State {
     /// new image. The result is then 5 for the database, and 4 for the other services.
     pub(crate) fn followed_version(&self, service: &str) -> Option<u32> {
         let project = ProjectName::from_full_name(service);
-        // If the project was rolled back to a version that the service does not match, search the
-        // project's stored versions for the newest one that it does match.
+        // `restored_version` is the version to which the project was rolled back, if any. If the
+        // service does not have that version's spec, the rollback has skipped it. Then find the
+        // newest stored version (`set`) whose spec it does have.
         if self
             .restored_version(&project)
             .is_some_and(|set| !self.service_matches_version(service, set))
@@ -59,19 +60,20 @@ impl State {
     fn service_matches_version(&self, name: &str, version: &ModuleSet) -> bool {
         let project = ProjectName::from_full_name(name);
         let spec = self.services.get(name).map(|service| service.spec());
-        // A partial deploy, like `disco up web`, saves the full specs of the services that it
-        // skips. If it has skipped this service, compare with the saved spec.
+        // A partial deploy, like `disco up web`, leaves the other services alone, and saves their
+        // specs in `untouched`. `keeps_undeclared` says whether this service is one that it may
+        // leave alone. If so, compare with the saved spec.
         if let Some(untouched) = &version.untouched {
             let could_be_skipped = version.scope().keeps_undeclared(&project.short_name(name));
             if could_be_skipped && spec == untouched.services.get(name) {
                 return true;
             }
         }
-        // Otherwise, compare hashes. `effect` is the record of what the version deployed, with a
-        // hash of each service's spec and secrets.
+        // Otherwise, compare hashes. The version's `effect` has a hash of each deployed service's
+        // spec and secrets.
         let recorded_hash =
             version.effect.as_ref().and_then(|effect| effect.services.get(name).copied());
-        // Hash the service with the secrets as they are now, that is, with no pending changes.
+        // Compute the same hash from the service's current spec and secrets.
         let current_hash =
             spec.map(|spec| self.service_fingerprint(&project, spec, &SecretChanges::default()));
         recorded_hash == current_hash

@@ -53,25 +53,31 @@ impl State {
         for (name, spec) in &declaration.services {
             self.check_permissions_of_service(project, name, spec, permissions)?;
 
-            // An administrator's rollback may replace services that have more permissions.
+            // A certificate must not replace a running service that has privileges which the
+            // certificate lacks. An administrator who rolls back may do so.
             if !is_admin_rollback {
                 self.check_may_replace(project, name, permissions)?;
             }
         }
 
         self.check_permissions_for_options(project, declaration, permissions)?;
+        // Cloud disks cost money, so no deploy certificate may add or enlarge one.
         self.check_adds_no_disk(declaration)
     }
 
-    /// Checks that the `permissions` cover the declaration's changes outside of its services:
-    /// to the cluster's settings, to its build options, and to where backups are stored. Only
-    /// the cluster's first project can set options for the whole cluster.
+    /// Checks that the `permissions` cover what the declaration changes besides services: the
+    /// cluster's settings, its build options, and where backups are stored.
+    ///
+    /// Options for the whole cluster come from its default project, called the first project.
+    /// `self.script` is that project's record.
     fn check_permissions_for_options(
         &self,
         project: &ProjectName,
         declaration: &Declaration,
         permissions: Permissions,
     ) -> Result<(), String> {
+        // Compute the settings that would result, and see whether they differ from the current
+        // ones.
         if self.with_settings(&declaration.settings)? != self.settings {
             permissions
                 .require(Permission::Cluster, || "init() changes options of the cluster".into())?;

@@ -20,7 +20,8 @@ impl State {
     /// Managers with different Disco releases must compute the same value. So any edit of this
     /// function may take effect only after an upgrade is finished.
     pub(crate) fn plan_base(&self, project: &ProjectName) -> u64 {
-        // Hash the version numbers, the Compose variables and the project's options.
+        // Hash the version numbers, the Compose variables, the declared entries of the key-value
+        // store (`keys`), and the options for backups and builds.
         let version = self.script_of(project).and_then(|script| {
             let current = script.current()?;
             let options = (&script.keys, &script.backups, &script.builds);
@@ -34,11 +35,15 @@ impl State {
             }
             let is_stopped =
                 matches!(service.manual_stop, Some(ManualStop::Stopping | ManualStop::Stopped));
+            // A script that scales a service also writes `manual_replicas`, but that is no user's
+            // change.
             let is_autoscaled = service.is_scaled_by_script.is_some();
             let manual_replicas = if is_autoscaled { None } else { service.manual_replicas };
             services.push((&service.name, service.spec(), manual_replicas, is_stopped));
         }
 
+        // An apply can only affect the secrets that come from a Compose file, and those that a user
+        // has set in place of a Compose variable. `override_set_ms` marks the latter.
         let mut secrets = Vec::new();
         for (key, secret) in self.secrets.iter().flatten() {
             let is_from_compose = secret.stack().is_some();

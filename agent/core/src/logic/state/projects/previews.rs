@@ -194,17 +194,21 @@ impl State {
             let Some(spec) = self.desired_deploy_spec(project, preview, now_ms) else {
                 return Some(PreviewChange::Remove(project.clone()));
             };
+            // `service_of` gives the name of the preview's deploy service. A parked preview has
+            // none.
             let current = self.services.get(&service_of(project));
             if preview.is_parked.is_none() && current.is_none_or(|current| *current.spec() != spec)
             {
                 return Some(PreviewChange::SetDeployService(project.clone(), spec.into()));
             }
         }
+        // Give a preview to a branch that has none. At the limit, evict another preview first.
         for (service, source) in self.deploy_services() {
             if let Some(step) = self.change_for_waiting_branch(service, source, now_ms) {
                 return Some(step);
             }
         }
+        // Parked previews still take disk space, so remove those beyond `previews.max`.
         for (service, source) in self.deploy_services() {
             if let Some(project) = self.excess_parked_preview(service, source) {
                 return Some(PreviewChange::Remove(project.clone()));
@@ -456,10 +460,11 @@ impl State {
             return;
         };
 
-        // A preview is also removed when it expires, or when its branch no longer matches the
-        // options. A wrong clock or a typo can cause that, so the data must then remain
-        // recoverable.
+        // Delete the data for good only if the branch is gone. A preview is also removed when it
+        // expires or no longer matches the options. A wrong clock or a typo can cause that, so in
+        // those cases its volumes stay in the trash.
         let is_branch_deleted = self.is_branch_deleted(&parent, &branch);
+        // Remove the deploy service, and then the project.
         self.remove_services(&[service_of(project)]);
         self.remove_project(project);
         let own_volumes = self.volumes().filter(|(name, _)| project.owns(name));
@@ -475,7 +480,7 @@ impl State {
                 self.change_volume(VolumeChange::Delete { number, early: skip_retention_period });
             }
         }
-        // Parking a preview has already emitted this event.
+        // If the preview was parked, the event was emitted at that time.
         let was_reported = is_parked.is_some();
         if !was_reported {
             self.event("preview.removed", project.name(), &branch);
@@ -694,6 +699,7 @@ fn deploy_source_of_preview(
     preview: &PreviewInfo,
 ) -> Option<DeploySource> {
     let options = production.previews.as_deref()?;
+    // The domain under which all previews get their host names.
     let wildcard_domain = &options.public;
 
     // The preview `shop-fix` of the project `shop` has the label `fix` in its host names.
@@ -709,11 +715,13 @@ fn deploy_source_of_preview(
         // Follow this one branch, even if production follows git tags.
         branch: preview.branch.clone(),
         tag: None,
+        // A branch may build images, but gets none of production's other permissions.
         allow: Permission::Builds.as_str().into(),
         // Share no hosts, paths or volumes with the app's other environments.
         share: None,
         public: Some(wildcard_domain.clone()),
-        // The project is a preview itself, and creates no further previews.
+        // `preview` says that the project is a preview itself. `previews` would let it create
+        // further ones.
         preview: Some(site.into()),
         previews: None,
         ..production.clone()

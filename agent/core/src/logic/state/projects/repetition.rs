@@ -91,10 +91,11 @@ impl State {
     /// Erases the traces of a trial apply from this copy of the state, so that it can be compared
     /// with the `original`.
     ///
-    /// Even an apply that changes nothing leaves traces, such as new events. Those fields are
-    /// copied back from the original. `version` is the original's record of the version that was
-    /// applied again. Returns `None` if the trial has removed a service or version whose field must
-    /// be reset.
+    /// Even an apply that changes nothing leaves traces, such as new events. This copies those
+    /// fields back from `original`. `version` is the version that the trial has applied again, as
+    /// stored in `original`.
+    ///
+    /// Returns `None` if a service or version that it must update no longer exists after the trial.
     fn reset_apply_bookkeeping(
         &mut self,
         original: &State,
@@ -109,8 +110,8 @@ impl State {
                 self.services.get_mut(&service.name)?.origin.clone_from(&service.origin);
             }
         }
-        // A version's record of what its deploy did (`effect`) has a flag for being applied a
-        // second time, which the trial may have set.
+        // The trial may have marked the version as applied a second time. Find the version by its
+        // id, the field `version`, and undo that.
         let stored_versions = &mut self.script_mut(project)?.versions;
         let reapplied =
             stored_versions.iter_mut().find(|stored| stored.version == version.version)?;

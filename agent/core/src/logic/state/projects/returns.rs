@@ -1,8 +1,8 @@
 //! Decides which version of a project a rollback restores, and which services it changes.
 //!
 //! Each `disco apply` stores a *version* (a `ModuleSet`) in the project's record (`ScriptRecord`).
-//! A version's *effect* records which services its first deploy changed, and a fingerprint (hash)
-//! of each service's spec. Rollbacks skip the versions that are marked as failed.
+//! For each service, the version records a *fingerprint*: a hash of its spec and secrets. Rollbacks
+//! skip the versions that are marked as failed.
 
 use super::{compose_secrets::SecretChanges, version_diff::has_other_content};
 use crate::logic::{kinds, state::State};
@@ -24,8 +24,10 @@ use disco_model::{
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
-    /// Records in the project's current version what it changes, so that a rollback can undo
-    /// exactly that. Call it just before the version's `declaration` and `secrets` take effect.
+    /// Records the effect of the project's current version: which services it changes, and their
+    /// new fingerprints. A rollback uses this to undo exactly those changes.
+    ///
+    /// Call it just before the version's `declaration` and `secrets` are applied.
     pub(super) fn record_effect(
         &mut self,
         project: &ProjectName,
@@ -40,19 +42,21 @@ impl State {
         };
         let was_deployed_before = version.was_deployed.is_some();
         if was_deployed_before {
-            // The user has applied this version again. If its first deploy had finished, the
-            // version has already worked. The flag keeps a failure from rolling it back now.
+            // The user has applied this version again. If no update from its first apply is still
+            // under way, this apply only undoes manual changes. Flag that, because a failure is
+            // then no reason to roll the version back.
             if !self.is_apply_rolling_out(project) {
                 effect.is_applied_again = true;
             }
         } else {
-            // The old specs of these services are about to be replaced. This is the last chance to
-            // check whether they have failed, which the call below does.
+            // The old specs of these services are about to be replaced. If one of them has failed,
+            // mark its versions as failed now, while that can still be seen.
             for name in effect.changed.keys() {
                 self.mark_versions_failed_for(name);
             }
         }
         let Some(script) = self.script_mut(project) else { return };
+        // Store the effect in the current version, whose id is `script.version`.
         if let Some(current) =
             script.versions.iter_mut().find(|stored| stored.version == script.version)
         {
@@ -68,8 +72,9 @@ impl State {
         })
     }
 
-    /// Computes the effect of `version`, which has none recorded yet. Rollbacks use the effect to
-    /// find a version that differs, and to limit themselves to the changed services.
+    /// Computes the effect of `version`: which services it changes, and the fingerprint of each
+    /// service afterwards. Rollbacks use it to find a version that differs, and to touch only the
+    /// changed services.
     fn effect_of(
         &self,
         project: &ProjectName,
@@ -79,6 +84,7 @@ impl State {
     ) -> VersionEffect {
         // This says which services the deploy command has selected, like `web` in `disco up web`.
         let selection = version.scope();
+        // The effect of the version that has been running so far.
         let previous_effect =
             self.script_of(project).and_then(|script| script.deployed()?.effect.as_ref());
         let fingerprints = self.fingerprints_after_deploy(
@@ -100,13 +106,15 @@ impl State {
             Some(previous) => {
                 previous.services == fingerprints && previous.rest == options_fingerprint
             }
-            // There are no fingerprints to compare, so check that no service changes. That proves
-            // nothing if this version has already been deployed.
+            // There are no fingerprints to compare, so check that no service changes. This works
+            // only at a version's first deploy. Later, the services have its specs already, so
+            // nothing changes anyway.
             None => changed.is_empty() && version.was_deployed.is_none(),
         };
         VersionEffect {
             changed,
             services: fingerprints,
+            // The hash of everything except the services.
             rest: options_fingerprint,
             // Such a deploy has merely started the selected services.
             only_starts: is_partial && declares_nothing_new,
@@ -128,14 +136,14 @@ impl State {
         declaration: &Declaration,
         secrets: &SecretChanges,
     ) -> BTreeMap<String, u64> {
-        // Carry over the fingerprints of the services that stay even if this deploy omits them,
-        // like `db`. A deploy of the whole project normally carries over none.
+        // Start with the old fingerprints of the services that the command has not selected, like
+        // `db`. A deploy of the whole project normally keeps none.
         let mut fingerprints =
             previous_effect.map(|effect| effect.services.clone()).unwrap_or_default();
         fingerprints.retain(|name, _| selection.keeps_undeclared(&project.short_name(name)));
 
-        // Then hash each service in the declaration. It also lists the skipped ones, like `db`,
-        // flagged as untouched. Those keep their old fingerprint if they have one.
+        // Then hash the selected services. An earlier step has copied the others into the
+        // declaration as "untouched". Hash those only if they have no fingerprint yet.
         for (name, spec) in &declaration.services {
             let is_skipped = declaration.is_untouched(name);
             let keeps_fingerprint = is_skipped && fingerprints.contains_key(name);
@@ -233,7 +241,9 @@ impl State {
         let Some(script) = self.script_of(project) else { return };
         let Some(deployed) = script.deployed() else { return };
         let Some(fingerprint) = recorded_fingerprint(deployed, name) else { return };
-        // Walk back from the deployed version for as long as the service's spec is the same.
+        // Several versions in a row may have the failed spec. `lineage` yields the deployed version
+        // and then its predecessors. Follow it for as long as the service's fingerprint is the
+        // same.
         let same_spec_versions: Vec<_> = script
             .lineage(deployed)
             .take_while(|version| recorded_fingerprint(version, name) == Some(fingerprint))
@@ -241,8 +251,9 @@ impl State {
         let Some(oldest) = same_spec_versions.last() else { return };
 
         let failed_numbers: Vec<_> = if adds_service(script, oldest, name) {
-            // Mark only the version that added the service. The later ones may have updated other
-            // services successfully.
+            // The service is new, and has never worked. Mark only the version that added it,
+            // because later versions may have updated other services successfully. If instead an
+            // update has broken an existing service, every version with the broken spec is marked.
             vec![oldest.number]
         } else {
             same_spec_versions.iter().map(|version| version.number).collect()
@@ -276,8 +287,8 @@ impl State {
         if let Some(recorded) = &version.failure {
             return Some(recorded.clone());
         }
-        // The version is to blame if it began the failed update, or has kept a broken spec. It is
-        // not to blame if it merely starts a spec again that worked before `disco down`.
+        // The version is to blame if it began the failed update. It is also to blame if an earlier
+        // update broke the service, and this version declares the same broken spec again.
         let is_to_blame = started_update(version, service)
             || self.redeclares_failing_spec(script, version, service, fingerprint);
         if !is_to_blame {
@@ -288,8 +299,8 @@ impl State {
         Some(format!("service {}: it was never ready", project.short_name(&service.name)))
     }
 
-    /// Whether `version` has kept a broken spec that the failing `service` got from an earlier
-    /// update. `fingerprint` is the hash of the service's spec in `version`.
+    /// Whether an earlier version has broken `service`, and `version` declares the same broken spec
+    /// again. `fingerprint` is the hash of the service's spec in `version`.
     ///
     /// For example, version 2 gives a database a broken image, and version 3 changes only other
     /// services. Version 3 then counts as failed too.
@@ -300,6 +311,8 @@ impl State {
         service: &ServiceRecord,
         fingerprint: u64,
     ) -> bool {
+        // A new service that has never worked does not count. Only the version that added it is to
+        // blame.
         if !got_spec_from_update(script, version, service, fingerprint) {
             return false;
         }
@@ -307,7 +320,8 @@ impl State {
         if effect.changed.contains_key(&service.name) {
             return false;
         }
-        // The service must still have the spec that the version has declared.
+        // The service must still have that spec. Hash it with the current secrets, without any
+        // changes.
         let project = ProjectName::from_full_name(&service.name);
         self.service_fingerprint(&project, service.spec(), &SecretChanges::default()) == fingerprint
     }
@@ -325,8 +339,10 @@ impl State {
         has_never_worked || was_rolled_back
     }
 
-    /// Whether the service's rollout is stuck, or one of its new tasks has crashed or cannot start.
+    /// Whether the service's update, which is still in progress, shows signs of failure: it is
+    /// stuck, or one of its new tasks has crashed or cannot start.
     fn is_running_rollout_failing(&self, service: &ServiceRecord) -> bool {
+        // An obstacle is a reason for waiting that the cluster cannot remove by itself.
         let is_stuck = self.condition(service).cause().is_some_and(|cause| {
             cause.reason.is_obstacle() || cause.reason == Reason::NotListening
         });
@@ -374,15 +390,15 @@ impl State {
         project: &ProjectName,
         target: Option<u32>,
     ) -> Option<PriorServices> {
-        // Rollbacks are not limited until the whole cluster is upgraded to a release that can do
-        // so.
+        // `NAMED_CHANGES` is the release that added limited rollbacks. The whole cluster must run
+        // it.
         if !self.allows(kinds::NAMED_CHANGES) {
             return None;
         }
         let script = self.script_of(project)?;
         // Suppose that version 5 has failed, and the cluster has gone back to 4 on its own, except
-        // for a database that was unsafe to roll back. The project's field `rollback_scope` then
-        // lists that database.
+        // for a database that was unsafe to roll back. `script.failed` then describes the failure,
+        // and the stored `script.rollback_scope` lists that database.
         let was_rolled_back_automatically = script.failed.is_some();
         if was_rolled_back_automatically {
             // If the user now asks for version 4, only the database remains to be rolled back.
@@ -393,8 +409,8 @@ impl State {
         // Collect the services that the deploys after `target` have selected or changed. If one of
         // them deployed the whole project, return `None`.
         let names = services_of_reverted_applies(project, script, target)?;
-        // Automatic rollbacks use the same type to restore each service's earlier state, such as
-        // its manual scaling. A user's rollback needs only the names.
+        // The result maps each name to a saved state, which only automatic rollbacks use. Leave it
+        // empty.
         Some(names.into_iter().map(|name| (name, PriorService::default())).collect())
     }
 
@@ -438,8 +454,8 @@ impl State {
     /// Edits the `declaration` and the `secrets` of the version that a rollback restores, so that
     /// only the services in `scope` change. The project's other services keep their current specs.
     ///
-    /// `scope` maps each service to roll back to its state before the reverted apply. `None` means
-    /// all services.
+    /// The keys of `scope` are the services to roll back. Each value is the state that the service
+    /// had before the failed apply. `None` means all services.
     pub(crate) fn limit_to_rollback_scope(
         &self,
         project: &ProjectName,
@@ -460,8 +476,8 @@ impl State {
                 outside_scope.push(service);
                 continue;
             };
-            // The service may have run with another spec than the declared one. Restore what it
-            // ran.
+            // A user may have changed the service by hand after the old version was deployed. So
+            // prefer the spec that it really ran to the one that the version declares.
             if let Some(spec) = prior_spec(service, prior) {
                 declaration.services.insert(name.clone(), spec.clone());
             }
@@ -578,7 +594,9 @@ fn got_spec_from_update(
     if has_worked_before {
         return true;
     }
-    // `disco down` deletes the service's record, so consult the project's history too.
+    // `disco down` deletes the service's record, and `last_completed` with it. The project's
+    // history may still show a failed update: `version` did not add the service, and a version with
+    // this spec is marked as failed.
     let name = &service.name;
     let has_failed_with_spec = |stored: &ModuleSet| {
         stored.failure.is_some() && recorded_fingerprint(stored, name) == Some(fingerprint)

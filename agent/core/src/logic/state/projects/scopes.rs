@@ -1,8 +1,9 @@
-//! Handles partial deploys, and the networks and volumes that projects share.
+//! Completes a deploy with what only the cluster knows, such as the resources of other projects.
 //!
-//! Each deploy of a project stores a *version* (a `ModuleSet`). The version's *scope* says which
-//! services the deploy selects, as in `disco up web`, and which networks and volumes the Compose
-//! file calls `external`. Those may belong to other projects.
+//! Each deploy stores a *version* (a `ModuleSet`). Its *scope* says which services the deploy
+//! selects, as in `disco up web`, and which networks and volumes the Compose file calls `external`.
+//! One application may run as several projects, such as production and staging. `ClaimRules` keeps
+//! these environments from using each other's volumes and host names.
 
 use super::environments::{ClaimRules, project_in_message};
 use crate::logic::{kinds, state::State};
@@ -33,10 +34,13 @@ impl State {
         declaration: &mut Declaration,
     ) {
         let scope = version.scope();
+        // Connect the `external` networks and volumes to those of other projects. The rules keep a
+        // staging project away from production's volumes.
         let environment_rules = self.claim_rules(project, version, &declaration.services);
         self.share_with_projects(project, &scope, &environment_rules, permissions, declaration);
 
-        // Include the skipped services for now, because the others may share folders with them.
+        // A partial deploy skips some services, which the declaration calls untouched. Include them
+        // for now, because the other services may share folders with them.
         let skipped = self.untouched_services(project, version, &scope, declaration);
         declaration.services.extend(skipped.clone());
         declaration.apply_volume_defaults(project);
@@ -102,14 +106,16 @@ impl State {
         declaration: &mut Declaration,
     ) {
         if let Some(preview_settings) = self.preview_site(project) {
-            // Move the services from production's host names and ports to the preview's. An app
-            // that reads its own URL from the variable `DEPLOY_URL` is served at that URL.
+            // `confine` replaces production's host names and ports with the preview's. If the
+            // project reads its own URL from the variable `DEPLOY_URL`, its main host name must
+            // match that URL.
             preview_settings.confine(declaration, scope.uses_deploy_url);
             return;
         }
         let Some(configured_host) = self.deploy_public_name(project) else { return };
-        // Old Disco releases applied the configured host only to git commits. A manual deploy that
-        // such a release has stored keeps its host names.
+        // Releases before `ENVIRONMENTS` applied the configured host only to git commits. A manual
+        // deploy that such a release has stored keeps its host names. `kind` is the number of the
+        // release that stored the version.
         let is_from_old_release = version.kind < Some(kinds::ENVIRONMENTS);
         let is_manual_deploy = version.commit.is_none();
         if is_from_old_release && is_manual_deploy {
@@ -177,8 +183,8 @@ impl State {
     /// other projects. For example, if `shop` mounts the external volume `media`, and only `blog`
     /// has such a volume, the mount is changed from `shop/media` to `blog/media`.
     ///
-    /// `separation` rules out the volumes of the app's other environments. `permissions` are those
-    /// of the client that deploys; `None` stands for an administrator, who may do everything.
+    /// `separation` keeps a staging project from getting production's volume, and the reverse.
+    /// `permissions` are those of the client that deploys. `None` stands for an administrator.
     fn share_with_projects(
         &self,
         project: &ProjectName,
@@ -212,9 +218,9 @@ impl State {
     /// Refuses a deploy that would silently cut a service off from a network or volume that it
     /// shares with another project.
     ///
-    /// A version has the permissions of the client that deployed it, and sharing needs the
-    /// permission `projects`. So this happens if, for example, an administrator has set up the
-    /// sharing, and a CI job without that permission then deploys the same files.
+    /// Sharing needs the permission `projects`. Suppose that an administrator has deployed the
+    /// project, and a CI job without that permission then deploys the same files. The service would
+    /// get a private network or volume instead of the shared one.
     pub(super) fn check_keeps_sharing(
         &self,
         project: &ProjectName,
@@ -232,7 +238,8 @@ impl State {
             return Ok(());
         }
 
-        // Find out what the same files would share if an administrator deployed them.
+        // Find out what the same files would share if an administrator deployed them. Even then,
+        // staging and production stay apart, which `environment_rules` ensures.
         let mut unrestricted = declaration.clone();
         let environment_rules = self.claim_rules(project, version, &declaration.services);
         let admin_permissions = None;
@@ -311,8 +318,9 @@ impl State {
             }
         }
 
-        // If both an app's production and its staging have such a volume, choose production's.
-        // Otherwise, adding a staging environment would make the name ambiguous for other apps.
+        // If both `blog` and its staging copy `blog-test` have such a volume, choose that of
+        // `blog`. So drop each candidate whose project is a staging copy of another candidate's
+        // project.
         let owners: Vec<_> =
             candidates.iter().map(|name| ProjectName::from_full_name(name)).collect();
         candidates.retain(|name| {
@@ -326,14 +334,14 @@ impl State {
     ///
     /// Suppose that the staging project `shop-test` asks for the external volume `data`. If the
     /// user has allowed it to share production's `shop/data`, that is the result. Otherwise the
-    /// result is the volumes named `data` of unrelated apps, like `blog/data`.
+    /// result is the volumes named `data` of unrelated applications, like `blog/data`.
     fn shareable_volumes_named_like(
         &self,
         volume: &str,
         environment_rules: &ClaimRules,
     ) -> Vec<&str> {
-        // In place of a volume of the same app, a project gets an empty one by default. So that
-        // rule tells which volumes belong to the same app.
+        // `substitutes_empty_volume` is true for a volume that another environment of the same
+        // application holds, like `shop/data` in the example.
         let is_of_same_app = |name: &&str| environment_rules.substitutes_empty_volume(name);
         let (mut of_same_app, mut of_other_apps): (Vec<_>, Vec<_>) =
             self.volumes_with_same_docker_name(volume).into_iter().partition(is_of_same_app);
@@ -348,19 +356,19 @@ impl State {
     }
 
     /// Returns the named volumes of other projects that have the same name as `volume`, apart from
-    /// the project prefix. As in Docker's names for them, `-` and `_` may differ: `blog/my_data`
-    /// matches `shop/my-data`.
+    /// the project prefix. `-` and `_` count as equal, so `blog/my_data` matches `shop/my-data`.
     fn volumes_with_same_docker_name(&self, volume: &str) -> Vec<&str> {
-        // Disco creates a volume of its own for a mounted project folder like `./data`. Under
-        // Docker that would be a bind mount, which an external volume cannot refer to.
+        // When a service mounts a project folder like `./data`, Disco stores the data in a volume.
+        // Skip such volumes: under Docker they would be bind mounts, which an external volume
+        // cannot refer to.
         let is_of_folder = |name: &str| {
             let project = ProjectName::from_full_name(name);
             self.local_volumes(&project)
                 .keys()
                 .any(|path| project.full_name(&volume_name(path)) == name)
         };
-        // Also skip the records of host paths, and the volumes of previews (temporary copies of an
-        // app for one git branch), which are never shared.
+        // Also skip names like `/srv/data`, which stand for bind-mounted host paths. And skip the
+        // volumes of previews (temporary projects for one git branch), which are never shared.
         let is_namesake = |name: &&str| {
             *name != volume
                 && !name.starts_with('/')
@@ -392,8 +400,8 @@ impl State {
             return scope.networks.iter().chain(&scope.volumes).map(lacks_permission).collect();
         }
         // Otherwise, warn if another project keeps a network of the same name private. Also warn if
-        // a volume will start empty although another project has one of that name. For example,
-        // staging does not get production's volume, which `environment_rules` can tell.
+        // a volume will start empty although another project has one of that name, as when staging
+        // is denied production's volume.
         let environment_rules = self.claim_rules(project, version, &declaration.services);
         let about_networks = scope
             .networks
@@ -439,13 +447,14 @@ impl State {
         if self.volume(&own_name).is_some() {
             return None;
         }
-        // The candidates are the other projects' volumes of this name that the project may use.
-        // They exclude those that another environment keeps for itself.
+        // Find the other projects' volumes of this name that the project may use. A staging project
+        // may not use production's, unless a user has allowed that.
         let candidates = self.external_volume_candidates(&own_name, environment_rules);
         let reason = match candidates.len() {
             0 => {
-                // Warn only if a volume of this name exists, like `shop/data` for `shop-test/data`,
-                // and was excluded because another environment holds it.
+                // There is no usable volume. Warn only if one was ruled out: for example,
+                // `shop-test/data` has the namesake `shop/data`, and `holder` says that production
+                // is using it.
                 let other_volume = *self.volumes_with_same_docker_name(&own_name).first()?;
                 let other_environment =
                     environment_rules.holder(&Claim::Volume(other_volume.into()))?;

@@ -299,6 +299,8 @@ impl State {
         skipped: &BTreeSet<String>,
         cause: &DeclarationCause,
     ) {
+        // `disco restart` is carried out as a deploy too. `restarted` lists the services that it
+        // restarts.
         let restarted = self.set_declared_specs(version, services, skipped, cause);
         // A new deploy also starts the services that a user had stopped.
         self.start_deployed_services(project, skipped, cause);
@@ -306,8 +308,8 @@ impl State {
         self.check_update_backups();
         self.set_stack_secrets(project, secrets);
 
-        // `disco restart` keeps each container's files, but a changed secret may just have cleared
-        // the mark for that. Set it again. Older releases lack this step.
+        // `disco restart` marks the containers so that they keep their files. Storing a changed
+        // secret may just have cleared that mark, so set it again. Older releases lack this step.
         if self.allows(kinds::SAFE_RESTARTS) {
             for name in &restarted {
                 self.keep_containers(name);
@@ -317,8 +319,9 @@ impl State {
 
     /// Creates, updates or rolls back each of the `services` that is not `skipped`.
     ///
-    /// If `version` comes from `disco restart`, marks the containers to keep the files that they
-    /// have written, as under Docker. Returns the services for which it has done so.
+    /// `disco restart` is carried out as a deploy too. For such a `version`, this marks the
+    /// containers to keep the files that they have written, as under Docker, and returns the marked
+    /// services.
     fn set_declared_specs(
         &mut self,
         version: &ModuleSet,
@@ -329,11 +332,12 @@ impl State {
         let keeps_containers = cause.is_new_version && self.restarts_existing_containers(version);
         let mut restarted = Vec::new();
         for (name, mut spec) in services.into_iter().filter(|(name, _)| !skipped.contains(name)) {
-            // Undo manual scaling, and decide whether a manually updated image stays.
+            // A user may have scaled the service or changed its image by hand. Decide which of
+            // those changes survive this deploy.
             self.reconcile_with_existing_service(&name, &mut spec, cause.is_new_version);
             if cause.is_rollback {
-                // A rollback may have saved the service's earlier state, such as whether it was
-                // stopped.
+                // `rollback_scope` maps each service to its state before the failed deploy, such as
+                // whether it was stopped. Restore that state too, if it was saved.
                 let earlier_state = cause
                     .rollback_scope
                     .as_ref()
@@ -462,12 +466,15 @@ impl State {
             self.check_permissions(project, declaration, permissions, is_admin_rollback)?;
         }
         if !is_admin_rollback {
-            // A deploy with too few permissions must not cut a service off from a network or volume
-            // that it shares with another project.
+            // A client that may not share networks or volumes with other projects would get private
+            // ones instead. Refuse that if a service shares one now.
             self.check_keeps_sharing(project, version, declaration)?;
         }
 
+        // Check the start order, public names, ports and volumes across services.
         self.check_services_fit_together(project, declaration, version)?;
+        // Check that the declared key-value entries and the secrets are valid, and within the size
+        // limits.
         self.check_declared_keys(project, &declaration.keys)?;
         self.check_generated_secrets(project, declaration)?;
         self.check_secrets_fit(project, secrets)
@@ -557,10 +564,12 @@ impl State {
         if is_new_commit {
             self.check_keeps_volumes(project, declaration)?;
         }
-        // A dry run does not store its version, which therefore has the id 0.
+        // The field `version` is the id that a version gets when it is stored. In a dry run, it is
+        // 0.
         let is_dry_run = version.version == 0;
-        // A mount like `./data` may become a volume, depending on what is at that path on the
-        // user's machine. In a first dry run, the client has not described those paths yet.
+        // Whether a mount like `./data` becomes a volume depends on what is at that path on the
+        // user's machine. The client learns from a dry run which paths it must report on
+        // (`missing_files`). Until it has done so, the volumes are unknown.
         let has_undescribed_paths = || !declaration.missing_files().is_empty();
         let are_volumes_unknown = is_dry_run && has_undescribed_paths();
         // Services that share a volume must be able to run on one node.

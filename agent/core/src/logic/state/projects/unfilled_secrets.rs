@@ -47,9 +47,9 @@ impl State {
         let Some(deployed) = self.script_of(project).and_then(|script| script.deployed()) else {
             return Ok(());
         };
-        // A version that a Disco release with the bug has stored keeps the old behavior, so its
-        // passwords do not change. `kind` numbers that release, and `PLAIN_VALUES` is the first
-        // release with the fix.
+        // `kind` is the number of the Disco release that stored this version, and `PLAIN_VALUES` is
+        // the first with the fix. An older version still produces `[object Object]`, so no password
+        // changes.
         let has_bug_fix = version.kind >= Some(kinds::PLAIN_VALUES);
         if !has_bug_fix {
             return Ok(());
@@ -64,9 +64,9 @@ impl State {
             let Some((option, unfilled_line)) = unfilled_option(service.spec()) else { continue };
             let may_get_real_secret = match declaration.services.get(&service.name) {
                 Some(new_spec) => may_fill_in_secret(new_spec, &option),
-                // A callback in the script may create this service at run time, so its new spec is
-                // not known yet. Assume the worst if the script mentions secrets, and does not
-                // contain `unfilled_line` literally.
+                // The service is not declared, but a callback in the script may create it at run
+                // time. Guess from the script's text: if it mentions secrets and does not contain
+                // `unfilled_line` literally, the line probably came from a secret.
                 None => may_mean_secret(version, unfilled_line),
             };
             if may_get_real_secret {

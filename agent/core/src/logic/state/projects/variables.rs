@@ -24,10 +24,11 @@ use minicbor::bytes::ByteVec;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
-    /// Returns the secret that overrides this Compose `variable` in `project`, if any. Usually that
-    /// is the project's secret with the variable's name. If the project is deployed from git, its
-    /// deploy options can also name a secret for the variable. If both exist, the one that a user
-    /// has set last wins.
+    /// Returns the secret that overrides this Compose `variable` in `project`, if any.
+    ///
+    /// There are two candidates. One is the project's own secret with the variable's name. The
+    /// other exists only in a project that is deployed from git: `cluster.deploy()` can take a
+    /// variable's value from a secret. If both exist, the one that a user has set last wins.
     pub(crate) fn override_of(
         &self,
         project: &ProjectName,
@@ -41,8 +42,8 @@ impl State {
             .secret(project, &variable.name)
             .filter(is_newer)
             .map(|record| (SecretName::new(project.clone(), &variable.name), record));
-        // Deploys from git are configured in the cluster's default project, `ProjectName::FIRST`.
-        // So a secret that their options name is stored in that project.
+        // `cluster.deploy()` is called in the cluster's default project, so the secret that it
+        // names is stored there. The check of the time above does not apply to this candidate.
         let of_deploy = variable.deploy_secret.as_ref().and_then(|name| {
             let record = self.secret(&ProjectName::FIRST, name)?;
             Some((SecretName::new(ProjectName::FIRST, name), record))
@@ -188,6 +189,9 @@ impl State {
     /// Returns what the `disco` client needs in order to compare a user's local Compose variables
     /// with the deployed ones, without revealing any value. Returns `None` until the whole cluster
     /// is upgraded to support this.
+    ///
+    /// `secrets_key` is the cluster's key for encrypting secrets. Without it, the result lacks the
+    /// salt that is needed to compare values.
     pub(crate) fn stored_variables(
         &self,
         project: &ProjectName,
@@ -201,7 +205,7 @@ impl State {
         // The manifest lists the variables that the Compose files have read.
         let manifest = match running_version {
             Some(version) => version.variables.clone(),
-            // A removed project keeps its list of variables as long as it has secrets.
+            // The project was removed. Its manifest is kept as long as it has secrets.
             None => {
                 self.kept_manifests.as_ref().and_then(|by_project| by_project.get(project).cloned())
             }
@@ -209,7 +213,8 @@ impl State {
         let comparison = secrets_key.map(|key| Comparison {
             // The client hashes its local values with this salt, to see which of them differ.
             salt: derived_key(key, &format!("disco variables: {project}")),
-            // With these times, the client can tell whether a local value is newer than the deploy.
+            // From these two times, the client can tell how long ago the deploy was, and so whether
+            // a local value is newer.
             now_ms: self.stamp_ms,
             // `pushed_ms` is when `disco apply` stored the version.
             applied_ms: running_version.map_or(0, |version| version.pushed_ms),

@@ -61,7 +61,8 @@ impl State {
         if let Err(refused) = self.check_version(project, &version) {
             return refused;
         }
-        // Refuse a deploy by hand to a preview, a temporary project that runs one git branch.
+        // Refuse a deploy by hand to a preview, a temporary project that runs one git branch. The
+        // error message first names that branch, and then ends with `advice`.
         let is_manual = version.commit.is_none();
         let advice = "and can only be deployed from that branch: use another name";
         if is_manual && let Err(reason) = self.check_is_no_preview(project, advice) {
@@ -84,15 +85,16 @@ impl State {
         };
         make_current(script, index);
 
-        // Versions cache the results of their scripts. Drop old results if these take too much
-        // space.
+        // Each version caches its script's output (its "evaluation"). Drop old outputs if they take
+        // too much space.
         self.prune_evaluations();
         if differs_from_current {
             if is_manual {
                 // In a project that is deployed from git, this version stays until the next commit.
                 self.record_manual_apply(project);
             }
-            // Run the script's callback `leader()` once for the new version, as after an election.
+            // A script can define a callback `leader()`, which runs after each election. Let it run
+            // once for the new version too.
             self.rearm_leader_hook(project);
         }
         CommandOutcome::Done
@@ -165,8 +167,9 @@ impl State {
         self.check_project_limit(project)
     }
 
-    /// Checks that the version has a cluster.js, and that the number, paths and total size of its
-    /// files are within the limits.
+    /// Checks the files of a `version` that a client has sent, before it is stored. There must be a
+    /// cluster.js, and the number, paths and total size of the files must be within the limits. The
+    /// error messages call these files "modules".
     fn check_version_files(&self, version: &ProjectVersion) -> Result<(), CommandOutcome> {
         let files = &version.files;
         let limits = self.capacity();
@@ -175,6 +178,7 @@ impl State {
                 format!("the modules lack `{ENTRY}`, which a cluster's script begins with");
             return Err(CommandOutcome::refused("invalid", reason));
         }
+        // `way_out` formats this hint so that it can be appended to an error message.
         let advice = self.way_out("move a part to another project");
         if files.len() > limits.modules {
             let reason = format!("{} modules, the most is {}{advice}", files.len(), limits.modules);
@@ -191,6 +195,7 @@ impl State {
             return Err(CommandOutcome::refused("invalid", reason));
         }
         let file_bytes: usize = files.iter().map(|(path, source)| path.len() + source.len()).sum();
+        // The list of Compose variables is stored with the files, so it counts toward the limit.
         let bytes = file_bytes + version.variables.as_ref().map_or(0, String::len);
         if bytes > limits.source_bytes {
             let reason = format!(
@@ -357,14 +362,16 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Records that the project's current version is now the deployed one, and runs these `images`.
+    /// Marks the project's current version as deployed, and stores the `images` that its services
+    /// use.
     pub(super) fn record_version_deployed(
         &mut self,
         project: &ProjectName,
         images: BTreeMap<String, Digest>,
     ) {
         let Some(script) = self.script_mut(project) else { return };
-        // The versions that earlier releases have stored have no number, and none of these fields.
+        // Skip a version without a number. An earlier release has stored it, and did not record
+        // `was_deployed` or `images`.
         let is_current =
             |stored: &&mut ModuleSet| stored.version == script.version && stored.number.is_some();
         if let Some(current) = script.versions.iter_mut().find(is_current) {
@@ -420,11 +427,11 @@ impl State {
         let is_current = version.version == current_id;
         let status = self.stored_version_status(project, script, number, version);
 
-        // Choose the version to compare with. Normally it is the one that `disco apply --rollback`
-        // would go back to from here.
+        // The changes are listed relative to another version. Normally that is the version to which
+        // `disco apply --rollback` would go back from this one.
         let rollback_number = self.number_restored_by_rollback_of(script, version);
-        // After an automatic rollback, that can be `version` itself. Then compare with the version
-        // that ran before `version` was first deployed.
+        // If the cluster has automatically rolled back to `version`, the rollback target can be
+        // `version` itself. Then use `version.previous`, the one that ran before its first deploy.
         let compared_number = match rollback_number {
             Some(other) if other != number => Some(other),
             _ => version.previous,
@@ -557,14 +564,16 @@ fn add_numbered_version(script: &mut ScriptRecord, mut new: ModuleSet) -> bool {
 /// Updates a `stored` version that is being applied again with the details of the `new` apply. It
 /// keeps its number and its place in the history.
 fn refresh_stored_version(stored: &mut ModuleSet, new: ModuleSet) {
-    // The internal id changes, unlike the number that users see.
+    // The field `version` is the internal id. It changes, unlike the number that users see.
     stored.version = new.version;
     stored.files = new.files;
     stored.permissions = new.permissions;
-    // Take the script's cached result, and the number of the Disco release that made the apply.
+    // `evaluation` is the script's cached output. `kind` identifies the Disco release that made the
+    // apply.
     stored.evaluation = new.evaluation;
     stored.kind = new.kind;
-    // The services that a partial deploy skips are recorded again when it takes effect.
+    // `untouched` has the specs of the services that a partial deploy has skipped. They may have
+    // changed since, so clear it. It is filled in again when the version is deployed.
     stored.untouched = None;
     // Keep these details if the new apply has none.
     if new.commit.is_some() {
@@ -622,8 +631,8 @@ fn add_legacy_version(script: &mut ScriptRecord, set: ModuleSet) -> bool {
     !is_same
 }
 
-/// Numbers the versions that an earlier release has stored without numbers, and fills in the other
-/// fields that they lack.
+/// Gives the numbers 1, 2, 3 and so on to the versions that an earlier release has stored without
+/// numbers, and fills in the other fields that they lack.
 fn number_legacy_versions(script: &mut ScriptRecord) {
     for (number, stored) in (1..).zip(&mut script.versions) {
         if stored.number.is_some() {
@@ -631,6 +640,8 @@ fn number_legacy_versions(script: &mut ScriptRecord) {
         }
         stored.number = Some(number);
         stored.previous = if number > 1 { Some(number - 1) } else { None };
+        // `stored.version` is an id that grows with each version, and `script.applied` is the id of
+        // the one that runs now. Assume that it and all earlier ones were deployed at some time.
         stored.was_deployed = (stored.version <= script.applied).then_some(true);
         // The earlier release recorded the images only for the deployed version.
         let is_deployed = stored.version == script.applied;

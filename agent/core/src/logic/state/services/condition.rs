@@ -171,7 +171,8 @@ impl<'a> Assessor<'a> {
     /// Assesses a `service` that waits for `dependency`; `message` describes that wait.
     ///
     /// If the dependency is not ready, returns `Finding::Waits`, and the caller looks for the cause
-    /// in the dependency. Otherwise the service counts as progressing.
+    /// in the dependency. Otherwise returns the service's own condition. That is always
+    /// `Progressing` here, because only the leader can tell whether a wait has lasted too long.
     fn assess_wait(
         &self,
         service: &ServiceRecord,
@@ -186,9 +187,9 @@ impl<'a> Assessor<'a> {
             Some(dependency) if !self.is_ready(dependency) => {
                 return Finding::Waits(dependency, message);
             }
-            // The dependency is the job that runs an `update.before` command, such as a database
-            // migration. The job has ended, but the cluster has yet to record its result or to
-            // remove it.
+            // `migrated_by` recognizes the name of a job that runs a service's `update.before`
+            // command, such as a database migration. The job has ended, but the cluster has yet to
+            // record its result or to remove it.
             Some(dependency) if migrated_by(&dependency.name).is_some() => {
                 (Reason::Migrating, message)
             }
@@ -332,18 +333,20 @@ impl<'a> Assessor<'a> {
             return Some((Reason::NodeLost, message));
         }
         // A failed update has changed the data, and the user has restored only some of the volumes
-        // so far.
+        // so far. The tasks get no node until then, so they are reported as unplaced.
         if service.changed_data.as_ref().is_some_and(|data| data.is_being_restored) {
             return Some((Reason::Unplaced, "it waits until all its volumes are restored".into()));
         }
         if let Some(problem) = self.volume_on_lost_node(service) {
             return Some(problem);
         }
+        // Something else, such as a mounted folder or socket, restricts the service to a lost node.
         if let Some(constraint) = self.constraint_to_lost_node(service) {
             let description_of_constraint = state.explain_tie(&constraint);
             return Some((Reason::NodeLost, description_of_constraint));
         }
 
+        // Finally, a volume may be in the middle of a backup or a move.
         self.busy_volume(service)
     }
 
@@ -352,12 +355,13 @@ impl<'a> Assessor<'a> {
     fn busy_volume(&self, service: &ServiceRecord) -> Option<(Reason, String)> {
         let state = self.state;
         let spec = service.spec();
-        // The update may be waiting for a backup of a volume.
+        // An update of the service may wait until its volumes are backed up.
         if let Some(message) = service.backups_before_update().waiting_note() {
             return Some((Reason::VolumeBusy, message));
         }
-        // A volume may be moving to another node. But a missing volume may have been renamed, which
-        // only a user can resolve, so that is not reported as busy.
+        // The last call below reports a volume that is being moved. It could also report one that
+        // does not exist, for example after a rename. That wait does not end by itself, so rule it
+        // out first.
         let all_volumes_exist = spec.stateful_mounts().all(|name| state.volume(name).is_some());
         if !all_volumes_exist {
             return None;
@@ -376,8 +380,9 @@ impl<'a> Assessor<'a> {
             if !is_lost {
                 continue;
             }
-            // A standby is a backup that is already unpacked on another node. It is not used during
-            // a planned reboot, once the whole cluster runs a release with that rule.
+            // A standby is a backup that is already unpacked on another node, and normally takes
+            // over. During a planned reboot it does not, so the service must wait for the node, as
+            // if it had no standby. Releases before `PLANNED_REBOOTS` made no such exception.
             let waits_for_reboot =
                 state.allows(kinds::PLANNED_REBOOTS) && state.is_absence_planned(volume.node);
             let uses_standby = state.standby_of(volume.number).is_some() && !waits_for_reboot;

@@ -1,7 +1,9 @@
-//! Lets a service stand for a container that Docker runs, so that other services can link to it.
+//! Supports services that wrap an existing Docker container instead of running tasks, so that other
+//! services can connect to that container.
 //!
-//! A node can be configured to watch the Docker daemon on its machine, and then reports on the
-//! containers that services name. This file records those reports and finds each container's node.
+//! A node can watch the Docker daemon on its machine, and reports on the wrapped containers. This
+//! file records those reports, and decides which nodes suit a service, for example one that needs
+//! Docker.
 
 use super::declarations::has_labels;
 use crate::logic::{
@@ -54,8 +56,9 @@ fn updated_observation(
 ) -> Option<ContainerObservation> {
     let recorded = match &node.docker {
         Some(docker) => docker.containers.get(name).cloned(),
-        // The node has only begun to watch Docker. Record the container as absent rather than
-        // unknown, so that links to it on another node need not wait for this node's report.
+        // The node has only begun to watch Docker. Start from the default, which means "absent".
+        // Otherwise this node might seem to have the container too, and connections to the real one
+        // on another node would wait for this node's report.
         None => Some(ContainerObservation::default()),
     };
     let current = reported.containers.get(name).or(recorded.as_ref())?;
@@ -89,8 +92,8 @@ impl State {
         id: NodeId,
         reported: Option<&DockerObservation>,
     ) -> Option<Command> {
-        // Ignore volunteers' nodes, whose owners are not trusted. A container with the right name
-        // there would receive the connections meant for a database, or block them.
+        // Ignore machines that outsiders have contributed ("volunteers"), which are not trusted. A
+        // container with the right name there could receive the connections meant for a database.
         let node = self.nodes.get(&id).filter(|node| !is_volunteer(node))?;
         // Older releases cannot read the command, so wait until the whole cluster is upgraded.
         if !self.allows(kinds::DOCKER) {
@@ -202,17 +205,18 @@ impl State {
         })
     }
 
-    /// Whether `node` meets the fixed requirements of a service with this `spec`. It must have the
-    /// service's labels, be trusted with its secrets and data, and be able to serve the Docker
-    /// socket if the service mounts one.
+    /// Whether a service with this `spec` may run on `node` at all. The node must have the
+    /// service's labels, and be trusted with its secrets and data. If the service mounts Docker's
+    /// socket, the node needs a Docker daemon, unless the service accepts Disco's emulation of that
+    /// API.
     pub(crate) fn is_eligible(&self, node: &NodeRecord, spec: &ServiceSpec) -> bool {
         if !has_labels(node, spec) || !self.trusts(node, spec) {
             return false;
         }
 
-        // A service with one replica per node runs only on the nodes in its option `place.node`.
-        // For other services, that option is no fixed requirement: the scheduler ignores it if
-        // their data is on another node.
+        // The option `place.node` names nodes. For a service with one replica per node, it excludes
+        // all others. For other services it is not checked here, because the scheduler overrides it
+        // if their data is on another node.
         if spec.replicas == Replicas::EveryNode {
             let named = self.named_nodes(spec);
             if !named.is_empty() && !named.contains(&node.id) {

@@ -1,4 +1,5 @@
-//! The tasks as Docker's API shows them (`disco_model::services::docker_api`).
+//! Describes tasks (the replicas of services) as Docker containers. Each node emulates Docker's API
+//! for tools that discover containers through it, such as nginx-proxy.
 
 use crate::logic::state::State;
 use disco_model::{
@@ -46,10 +47,15 @@ impl State {
         let spec = self.spec_of(task)?;
         let container = spec.container.as_ref()?;
         let check = spec.health.as_ref().and_then(|health| health.check.as_ref());
+        // Show only the variables from which tools like nginx-proxy take their routes.
         let shown_env = spec.env.iter().filter(|(name, _)| shows_variable(name));
+        // The host name ends in a number: a fixed one if the task has a `hostname_suffix`, or else
+        // the task's own.
         let default_host_name =
             || host_name(&task.service, task.hostname_suffix.unwrap_or(task.number.0), spec);
         let settings = ContainerSettings {
+            // Labels and variables can steer a proxy that serves all projects, so they are shown
+            // only if the project is allowed to set them.
             may_label: self.may_set_container_labels(&ProjectName::from_full_name(&task.service)),
             env: shown_env.map(|(name, value)| (name.clone(), value.clone())).collect(),
             entrypoint: container.entrypoint.clone(),
@@ -66,8 +72,10 @@ impl State {
         Some(ContainerView {
             settings,
             service: task.service.clone(),
+            // The 2 in a Compose name like `shop-web-2`.
             ordinal: self.ordinal_of(task.number),
             last_report: task.last_report.clone(),
+            // False if the task is being stopped, has ended, or has lost its node.
             should_run: self.should_keep_serving(task) && self.is_alive(task),
             placed_ms: task.placed_ms,
             started_ms: task.started_ms,

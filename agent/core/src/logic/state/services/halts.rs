@@ -163,6 +163,7 @@ impl State {
         &self,
         service: &'a ServiceRecord,
     ) -> Option<(&'a str, String)> {
+        // `Starting` means that the user has run `disco start`, and the service is not running yet.
         if service.manual_stop != Some(ManualStop::Starting) {
             return None;
         }
@@ -172,13 +173,14 @@ impl State {
             return Some(wait);
         }
 
-        // During an update, the usual rules for updates apply, which ask for nothing more.
+        // The extra wait below does not apply while the service's update is unfinished.
         let is_updating = service.rollout != Rollout::Done;
         if is_updating {
             return None;
         }
         // `first_unmet_dependency` counts a stopped dependency as started, because it did start
-        // once. So also wait until the dependency really runs again.
+        // once. So also wait until the dependency really runs again. `is_alive` leaves out the
+        // tasks on lost nodes.
         let is_stopped =
             |task: &TaskRecord| task.last_report.state == TaskState::Held && self.is_alive(task);
         let dependency =

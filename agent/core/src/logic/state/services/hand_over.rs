@@ -2,7 +2,8 @@
 //!
 //! Under Docker, a restarted container keeps its files. In Disco, a restart creates a new task, the
 //! *successor*, on the same node. The old task's field `files_for_successor` says what it hands
-//! over: all files after a restart, or those that belong in a volume that an update adds.
+//! over. After a restart, that is all files. If an update adds a volume, it is the files at the
+//! volume's mount point, which then fill the volume.
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -28,14 +29,16 @@ fn passes_all_files(task: &TaskRecord, service: &ServiceRecord, is_restart: bool
     if is_up_to_date || !keeps_container_configuration(task, service) {
         return false;
     }
-    // An earlier restart that is still under way may have marked the task.
+    // An earlier restart that is still under way may already have set the task to hand over its
+    // files.
     let is_marked = task.files_for_successor.is_some();
     if is_restart {
         let has_files = task.has_run() || task.inherits_files_from.is_some();
         return is_marked || (task.should_run && has_files);
     }
-    // The mark stays, unless the new version forces fresh containers, as a changed secret does.
-    // `restart_version` is the last version that has forced all tasks to be replaced.
+    // This version is no restart. An earlier decision to hand over stands, unless the version needs
+    // fresh containers, as after a changed secret. Despite its name, `restart_version` does not
+    // imply keeping files: it is the last version that has forced all tasks to be replaced.
     let forces_fresh_containers = service.restart_version == Some(service.version);
     is_marked && !forces_fresh_containers
 }
@@ -165,9 +168,10 @@ impl State {
         };
         match task.files_for_successor {
             Some(HandOver::All) => {
-                // Keep the files only while the restart is unfinished and a successor can still
-                // come to this node. It can if the node accepts new tasks, if the service must wait
-                // for the node because its volume is there, or if the successor exists already.
+                // Keep the files only while the restart is unfinished, and a successor can still
+                // run on this node. That is so in three cases: the node accepts new tasks; the
+                // service has a volume here, and so cannot go elsewhere; or the successor exists
+                // already (`is_followed`).
                 let has_volume_on_node = service
                     .spec()
                     .stateful_mounts()
@@ -202,13 +206,15 @@ impl State {
                 continue;
             }
             let Some(other) = self.services.get(&task.service) else { continue };
+            // Get the mounts of `other` whose new volumes will be filled from its old container.
             let Some((_, mounts_to_fill)) =
                 self.task_with_files_for_volumes(&other.name, other.spec())
             else {
                 continue;
             };
             for mount in mounts_to_fill {
-                // Wait only for the mount of a whole volume, not for that of a subpath within one.
+                // Wait only if `other` fills the whole volume, and `name` mounts that volume too. A
+                // mount with a `location_in_volume` covers just one path inside its volume.
                 let is_whole_volume = mount.location_in_volume().is_none();
                 let is_shared =
                     spec.stateful_mounts().any(|volume| mount.source.volume() == Some(volume));
@@ -293,7 +299,8 @@ impl State {
     /// first use. 0 means a name without a number. Returns `None` for services whose tasks use
     /// their own numbers.
     pub(super) fn pin_hostname_number(&mut self, name: &str) -> Option<u64> {
-        // All managers must agree, so this rule is off until they all run a release that has it.
+        // `HAND_OVER` is the release that added fixed host names. All managers must compute the
+        // same state, so the rule is off until they all run it.
         if !self.allows(kinds::HAND_OVER) {
             return None;
         }

@@ -204,6 +204,9 @@ impl State {
     /// are uploaded with cluster.js are stored as images too, and are included while they may be
     /// needed.
     pub fn images_of_managers(&self) -> Vec<Image> {
+        // Whether a user has pushed any image under this name. Other images come from registries,
+        // so the managers need not store them. The four sources below overlap, and `add` drops
+        // duplicates.
         let is_pushed = |image: &Image| self.is_pushed(&full_name(&image.name));
         let mut by_digest: BTreeMap<Digest, Image> = BTreeMap::new();
         let mut add = |image: Image| insert_by_digest(&mut by_digest, image);
@@ -215,7 +218,8 @@ impl State {
                 add(image);
             }
         }
-        // Add the images and uploaded files of all stored specs of services.
+        // Add the images of all stored service specs. `file_images` are the images that hold a
+        // container's uploaded files.
         let specs = self.services.values().flat_map(|service| service.specs.values());
         for container in specs.filter_map(|spec| spec.container.as_ref()) {
             if is_pushed(&container.image) {
@@ -223,7 +227,7 @@ impl State {
             }
             container.file_images().for_each(&mut add);
         }
-        // A rollback needs the uploaded files of each stored project version too.
+        // Add the uploaded files of each stored project version, which a rollback needs.
         self.files_of_modules().for_each(&mut add);
         // Add the newest push of each name.
         for (name, image) in self.pushed_images() {

@@ -73,9 +73,13 @@ impl State {
         if service.rollback_reason.is_some() {
             return Some("it has already been rolled back");
         }
+        // The service is still initializing a new volume, as a database does at its first start.
         if self.restart_interrupts_first_start(&service.name) {
             return Some("that would interrupt a first start on a new volume");
         }
+        // `target` is the spec that the rollback would restore. It has failed if a hook has
+        // rejected it before, or if all the project's stored deploys (`versions`) that declare it
+        // are marked as failed.
         let target: &ServiceSpec = service.specs.get(&service.rollback_target()?)?;
         let was_rejected = service.rejection.is_some_and(|it| it.spec == fingerprint_of(target));
         let versions = self.versions_with(project, &service.name, target);

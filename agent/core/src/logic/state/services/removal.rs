@@ -1,5 +1,5 @@
-//! Removes services. If a service depends on another through its option `after`, its tasks stop
-//! first, so that a program can still save its work in its database.
+//! Removes services in the right order. If `web` depends on `db` through its option `after`, the
+//! tasks of `web` stop first, so that they can still save their work in `db`.
 
 use super::declarations::no_service;
 use crate::logic::{
@@ -55,6 +55,7 @@ impl State {
     fn removal_records(&self, names: &[String]) -> BTreeMap<TaskNumber, RemovedTask> {
         let mut records = BTreeMap::new();
         for name in names {
+            // Find the services that depend on `name`, among those that are being removed too.
             let dependents = self.dependents(name, names);
             let dependent_tasks: Vec<TaskNumber> = self
                 .tasks
@@ -64,6 +65,8 @@ impl State {
                 .collect();
             for task in self.tasks_of(name).filter(|task| task.removed.is_none()) {
                 let Some(spec) = self.spec_of(task) else { continue };
+                // The service's specs are about to be deleted. So the task keeps a trimmed copy of
+                // its spec, with only the resources that it holds until it has stopped.
                 let record =
                     RemovedTask { spec: resources(spec), dependent_tasks: dependent_tasks.clone() };
                 records.insert(task.number, record);

@@ -30,7 +30,8 @@ impl State {
             routed_ports.extend(auth_ports);
         }
 
-        // The task must open all ports that its predecessors serve.
+        // There are two cases. If the task has not been running yet, and replaces tasks that listen
+        // on some ports, it must open all of those ports.
         let is_new = task.should_run && !task.started;
         let has_ports = !routed_ports.is_empty() || !spec.ports.is_empty();
         if is_new && has_ports {
@@ -40,6 +41,8 @@ impl State {
             }
         }
 
+        // Otherwise there is nothing to compare with, so wait only for a port that the ingress
+        // uses.
         if routed_ports.is_empty() {
             return None;
         }
@@ -100,6 +103,7 @@ impl State {
     pub(super) fn response_watch(&self, task: &TaskRecord) -> Option<ResponseWatch> {
         let service = self.services.get(&task.service)?;
         let spec = service.spec();
+        // `started` becomes true when the task first counts as running, and then stays true.
         let is_new = task.should_run && !task.started && task.version == service.version;
         if !is_new || service.rollout == Rollout::Done || spec.schedule.is_some() {
             return None;
@@ -116,6 +120,8 @@ impl State {
                     port,
                     protocol: route.options.protocol,
                     host: name.host.clone(),
+                    // With `strip`, the ingress removes the public path prefix, so the task sees
+                    // `/`.
                     path: if route.options.strip { "/".into() } else { name.path.clone() },
                 });
             }
@@ -124,12 +130,14 @@ impl State {
         // The update replaces the tasks in batches, which share its deadline.
         let batches = self.desired_replicas(service).div_ceil(spec.update.parallel.max(1)).max(1);
         let deadline_ms = spec.update_deadline_ms() / u64::from(batches);
+        // The node's daemon fills in `exited_after_ms` if an attempt to start the task has exited.
         (!routes.is_empty()).then_some(ResponseWatch { routes, deadline_ms, exited_after_ms: None })
     }
 
     /// Whether a task that must stop keeps running for a short time first, so that its open
-    /// connections can finish while new ones go elsewhere. `is_auth` says that the ingress asks the
-    /// service to authenticate clients.
+    /// connections can finish while new ones go elsewhere.
+    ///
+    /// `is_auth` is true for a login service, which the ingress calls to authenticate visitors.
     pub(super) fn drains(&self, task: &TaskRecord, is_auth: bool) -> bool {
         if task.should_run {
             return false;
@@ -143,7 +151,9 @@ impl State {
         if has_replacement {
             return is_called_by_ingress || self.has_direct_callers(service, task);
         }
-        // No other task takes connections yet. Only the ingress can hold requests until one does.
+        // No other task takes connections yet. Draining then helps only if new requests can wait
+        // meanwhile, and only the ingress can make them wait. The task must also have been running,
+        // and a replacement must be on its way.
         is_called_by_ingress && task.started && self.is_being_replaced(service)
     }
 

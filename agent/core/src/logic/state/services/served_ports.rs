@@ -68,8 +68,9 @@ impl State {
             return None;
         }
 
-        // A program may exit before its node has checked its ports. So during an update, a port
-        // counts as closed until that check.
+        // `listening` is `None` until the node has scanned the task's ports, which it does only for
+        // a task with its own network namespace. During an update, treat such a port as closed
+        // until the scan. Otherwise a program that exits before the scan would pass.
         let awaits_port_scan = service.rollout != Rollout::Done && service.spec().has_own_network();
         let is_closed = |port| {
             new_tasks().all(|task| match &task.last_report.listening {

@@ -349,8 +349,11 @@ fn check_named_dependencies(
     Ok(())
 }
 
-/// If the service `name` shares the network of another service, checks that this owner has a
-/// network of its own, and is never stopped for being idle (the option `sleep`).
+/// Validates a service that joins the network namespace of another service, the "owner", as with
+/// Docker's `network_mode: service:db`. Other services pass.
+///
+/// The owner must have a namespace of its own. It must not have the option `sleep`, which stops it
+/// while idle, because the service `name` would lose its network.
 fn check_network_owner(
     project: &ProjectName,
     name: &str,

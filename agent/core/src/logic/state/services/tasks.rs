@@ -149,7 +149,10 @@ impl State {
     /// if the update need not wait.
     ///
     /// Usually that is downloading the new image, so that the service is not down during the
-    /// download. The node may also have to confirm that it can start the new container at all
+    /// download.
+    ///
+    /// The result can also ask the node to check its runner, the process that starts containers.
+    /// After an upgrade of Disco, an old runner may be unable to start the new container
     /// (`needs_newer_runner`).
     pub fn next_image(&self, task: &TaskRecord) -> Option<NextImage> {
         let service = self.services.get(&task.service)?;
@@ -533,16 +536,16 @@ impl State {
         let TaskChange { service, before, current, .. } = change;
         let number = current.number;
 
-        // The IP address of a deleted task may be quarantined while that task might still run. If
-        // the reported task was created after the quarantine began, the node has stopped the
-        // deleted one, and its address can be reused.
+        // A deleted task's IP address is held back while that task might still run on this node. A
+        // node starts a newer task only after it has stopped all deleted ones. So a report about a
+        // newer task frees those addresses.
         if let Some(addresses) = &mut self.addresses {
             addresses.release_quarantined(node, number);
         }
 
-        // Before a task's program starts, its node gives it the files that it inherits from a
-        // replaced container, or from volumes that are merged into its own. So those sources can
-        // now be released.
+        // A new task may take over files from the container that it replaces, or from old volumes
+        // that are merged into its own. The node copies them before the program starts. So once the
+        // task has run, the old container and volumes are no longer needed.
         if change.has_run {
             self.finish_hand_over(number);
             self.finish_merges(number);
@@ -551,7 +554,7 @@ impl State {
         if change.should_run {
             self.update_service_from_report(change);
         }
-        // If the task belongs to a cron job and has ended, record the result.
+        // If the task is a run of a cron job and has ended, record the result of that run.
         self.run_ended(service, current);
 
         // Record that the task's volumes now contain data, and whether it has finished initializing
@@ -573,13 +576,14 @@ impl State {
         // If this task ran the command that precedes an update (`update.before`, such as a database
         // migration) and has succeeded, let that update continue.
         self.note_migration(service, current);
-        // Record when a job has finished. If a failover later restores a backup from before that
-        // time, the job's work is lost, and the job runs again.
+        // Record when a job has finished. A failover compares this time with that of the restored
+        // backup, to decide whether the job must run again.
         if current.state == TaskState::Exited && before.state != TaskState::Exited {
             self.note_finished_task(service);
         }
-        // Record the published ports on which the task listens, because later versions must open
-        // them too. The call compares the stored report with `before` to find closed ports.
+        // Record the published ports on which the task listens, because the tasks of later versions
+        // must open them too. A port that the task has closed since the report `before` is dropped
+        // again.
         self.note_served_ports(current.number, before);
     }
 
@@ -592,8 +596,10 @@ impl State {
             self.nodes.get(&node).map_or_else(|| node.to_string(), |it| it.name.clone());
         let spec = self.services.get(service).map(ServiceRecord::spec);
 
-        // Cron jobs and the temporary tasks of `disco run` or an image build start and end all the
-        // time. Mark their events as routine, so that they do not displace important ones.
+        // Cron jobs start and end all the time. So do the temporary services of `disco run` and of
+        // image builds, which `awaits_program` recognizes by name. Mark their events as routine, so
+        // that they do not displace important ones. For other services, `None` means the default
+        // importance.
         let is_cron_job = spec.is_some_and(|spec| spec.schedule.is_some());
         let is_temporary = awaits_program(service);
         let normal_importance = (is_temporary || is_cron_job).then_some(Importance::Routine);
@@ -654,6 +660,8 @@ fn has_git_work(deploy: &DeployRecord) -> bool {
 }
 
 /// If the task has ended, returns the description and the importance of the event `task.exited`.
+/// The importance decides how long the event is kept, and `None` means the default.
+///
 /// `spec` is that of the task's service. `normal_importance` applies unless the task has failed.
 fn exit_event(
     change: &TaskChange,
@@ -661,6 +669,7 @@ fn exit_event(
     normal_importance: Option<Importance>,
 ) -> Option<(String, Option<Importance>)> {
     let TaskChange { service, before, current, .. } = change;
+    // Only the temporary service of an image build has `builds_on`, the node on which it builds.
     let is_image_build = spec.is_some_and(|spec| spec.builds_on.is_some());
     // A build that cannot start is removed at once, so only the event keeps the reason.
     let build_did_not_start =
@@ -669,7 +678,8 @@ fn exit_event(
         return None;
     }
 
-    // How the temporary task of `disco run` or of a successful build exits is of no interest.
+    // `awaits_program` recognizes the temporary services of `disco run` and of image builds. Their
+    // exit status is of no interest, unless a build has failed.
     let is_temporary = awaits_program(service);
     let is_failed_build = is_image_build && has_build_failed(change);
     if is_temporary && !is_failed_build {

@@ -69,8 +69,8 @@ impl State {
             return period_ms;
         }
 
-        // A project without a backup location of its own uses the `verify` of the cluster's first
-        // project.
+        // A project without its own backup location inherits the option from the cluster's default
+        // project, called the first project. `self.script` is that project's record.
         let has_own_location = options.is_some_and(|options| options.external_storage().is_some());
         let first_project = &self.script;
         let of_first_project = first_project.backups.as_ref().and_then(|options| options.verify_ms);
@@ -78,7 +78,8 @@ impl State {
             return period_ms;
         }
 
-        // Use the default period. Since the release `PLACES`, buckets have one of their own.
+        // The default is a week. For a bucket it is about two months, because downloads may cost
+        // money. That longer default applies once the whole cluster runs the release `PLACES`.
         if repository.is_in_bucket() && self.allows(kinds::PLACES) {
             BUCKET_READ_WITHIN_MS
         } else {

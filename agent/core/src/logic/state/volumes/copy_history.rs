@@ -48,7 +48,7 @@ impl State {
     /// 5, so each records 5 as its `replaced_volume`. That shows that the new data has no backup
     /// yet.
     pub(super) fn attach_backups_to_volume(&mut self, name: &str, restored_ms: Option<u64>) {
-        // Before the feature `HISTORY`, backups did not follow a volume's name.
+        // `HISTORY` is the release since which backups follow a volume's name.
         if !self.allows(kinds::HISTORY) {
             return;
         }
@@ -67,8 +67,9 @@ impl State {
         for repository in self.active_repositories_mut().filter(|repository| {
             repository.volume_name() == name && !move_targets.contains(&repository.volume)
         }) {
-            // Find the volume whose data is in the newest backup. That is the repository's volume
-            // so far, unless an earlier replacement is already recorded.
+            // Find out whose data the newest backup holds: volume 5 in the example. If `db` has
+            // been replaced before, with no backup since, `replaced_volume` has that number
+            // already.
             let backed_up_volume = repository.replaced_volume.unwrap_or(repository.volume);
             // A volume that was restored from that very backup has the same data, despite its new
             // number.
@@ -148,12 +149,16 @@ impl State {
     /// deleted by mistake, so Monday's backup is saved as its repository's `last_before_data_loss`.
     /// It and all older backups then stay until the data is back, or a user accepts the loss.
     pub(super) fn protect_backups_if_shrunk(&mut self, volume: u64, new_backup: &BackupRecord) {
+        // If the new backup is much smaller than the previous one, this is the repository that
+        // holds the previous one. Then also save the new size, which `disco volume accept` can
+        // declare normal.
         let repository_before_loss = self.detect_data_loss(volume, new_backup);
         if repository_before_loss.is_some() {
             self.remember_size_for_acceptance(volume, new_backup);
         }
 
-        // If the data of an earlier loss is still missing, keep protecting that backup.
+        // `backup_before_shrinkage` is the backup that is protected already, because of an earlier
+        // loss. If its data is still missing, keep protecting it.
         if let Some(protected) = self.backup_before_shrinkage(volume)
             && new_backup.has_lost_most_of(protected)
         {
@@ -237,17 +242,19 @@ impl State {
             .filter(|(number, repository)| *number != just_written && repository.newest.is_some())
             .collect();
         let has_too_many = older.len() + 1 > REPOSITORIES_PER_VOLUME_MAX;
-        // Spare the last undamaged one, those from before a loss of data, and those that a restore
-        // needs.
+        // Spare three kinds of repository: the last undamaged one, those from before the volume
+        // suddenly shrank, and those that a restore needs.
         self.retain_deletable_repositories(volume, &mut older);
 
+        // A repository has expired if even its newest backup is older than the retention period.
         let expired: Vec<u64> = older
             .iter()
             .filter(|(_, repository)| self.has_expired_as_whole(repository))
             .map(|(number, _)| *number)
             .collect();
 
-        // If none has expired but there are too many, delete the one that covers the shortest time.
+        // If none has expired but there are too many, delete the one that covers the shortest time,
+        // from its creation to its newest backup (`at_ms`).
         let time_covered_ms = |repository: &Repository| {
             repository.at_ms().unwrap_or_default().saturating_sub(repository.created_ms)
         };
@@ -279,7 +286,8 @@ impl State {
             .max_by_key(|(_, repository)| repository.at_ms())
             .map(|(number, _)| *number);
 
-        // So are the repositories from before the volume suddenly lost most of its data.
+        // If the volume has suddenly lost most of its data, this is the time of the last backup
+        // that still had the data. Repositories that existed at that time are needed too.
         let last_full_backup_ms = self.backup_before_shrinkage(volume).map(|backup| backup.at_ms);
         older.retain(|(number, repository)| {
             let predates_data_loss =
@@ -410,16 +418,18 @@ impl State {
         }
     }
 
-    /// Returns the times of the backups that a user may need to choose, and that therefore stay
-    /// listed when the lists are shortened to `listed_max`.
+    /// The state lists each repository's backups, so that a user can pick one to restore. Those
+    /// lists are shortened to `listed_max` entries. This returns the times of the backups that must
+    /// stay listed nevertheless.
     fn backup_times_to_keep_listed(&self, listed_max: usize) -> BTreeSet<u64> {
-        // The backups from before an update, and from before a sudden loss of data.
+        // The backups from before an update, and the last one before a volume suddenly shrank.
         let before_data_loss = self
             .repositories()
             .filter_map(|(_, repository)| Some(repository.last_before_data_loss.as_ref()?.at_ms));
         let mut times: BTreeSet<u64> = self.update_backup_times().chain(before_data_loss).collect();
 
-        // The newest verified backup of each volume whose list will be shortened.
+        // The newest verified backup of each volume whose list will be shortened. Releases before
+        // `PRUNING` lack this rule.
         if self.allows(kinds::PRUNING) {
             let too_long =
                 self.repositories().filter(|(_, it)| it.older_backups.len() > listed_max);

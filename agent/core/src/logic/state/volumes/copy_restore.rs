@@ -46,9 +46,11 @@ impl State {
     /// Begins to restore the volume `name` from `repository` into a new volume on `node`. Uses the
     /// backup that was made at `at_ms`, or by default the newest.
     ///
-    /// `import` is an ID for this attempt to fill the new volume, which must be given again to
-    /// complete it. `is_failover` is `Some(true)` if the restore replaces the volume of a lost
-    /// node, and otherwise `None`.
+    /// `import` identifies this restore. The command that completes the restore must give the same
+    /// ID.
+    ///
+    /// `is_failover` is `Some(true)` if the restore replaces the volume of a lost node, and
+    /// otherwise `None`. It is stored in that form.
     pub(super) fn begin_restore(
         &mut self,
         name: String,
@@ -62,7 +64,8 @@ impl State {
         let outcome =
             self.begin_restore_of_snapshot(name, node, repository, import, at_ms, snapshot);
 
-        // On success, the new volume has got the number that was allocated last.
+        // Store the flag with the new volume. The call above has just taken that volume's number
+        // from the counter `last`.
         let new_number = self.volumes.as_ref().map_or(0, |volumes| volumes.last);
         if outcome == CommandOutcome::Done
             && let Some(source) = self.restore_source_mut(new_number)
@@ -164,14 +167,16 @@ impl State {
     /// there until a user deletes it. The restore fails if an unrelated volume has taken the name
     /// meanwhile.
     pub(super) fn replace_by_backup(&mut self, number: u64) -> CommandOutcome {
-        // Do nothing if the restore has been cancelled or completed meanwhile.
+        // Do nothing if the restore has been cancelled or completed meanwhile. `source` describes
+        // the backup, and `restore_id` is the ID that the restore began with.
         let Ok(TrashedVolume { name, import: restore_id, restore_source: Some(source), .. }) =
             self.trashed_volume(number).cloned()
         else {
             return CommandOutcome::Done;
         };
 
-        // 0 means that no volume has the name.
+        // Go on if the name is free (number 0), or still belongs to the volume that the restore is
+        // meant to replace.
         let current_number = self.volume(&name).map_or(0, |volume| volume.number);
         let outcome = if current_number == 0 || current_number == source.replaces {
             // `true` permits replacing the volume that has the name now.
@@ -232,8 +237,9 @@ impl State {
     /// Monday's.
     fn next_source(&self, new: &TrashedVolume) -> Option<(SourceBackup, u64)> {
         let tried = new.restore_source.clone()?;
-        // Only a restore that may switch backups records the repository in which it began. It may
-        // not switch if a user has asked for a particular backup.
+        // `began_with` is the repository in which the restore began. It is set only while the
+        // restore may try other backups, which it may not if the user has asked for a particular
+        // one.
         let first_number = tried.began_with?;
         let first_repository = self.repository(first_number)?;
         let tried_ms = new.record.restored_ms?;
@@ -250,7 +256,8 @@ impl State {
             return None;
         }
         // The user restores under another name, so the original is not at risk. As a last attempt,
-        // salvage the readable files of the newest backup.
+        // salvage the readable files of the newest backup, `snapshot(None)`. Clearing `began_with`
+        // rules out any further attempt.
         let newest_snapshot = first_repository.snapshot(None)?;
         let source = SourceBackup {
             repository: first_number,
@@ -261,8 +268,11 @@ impl State {
         Some((source, first_repository.at_ms()?))
     }
 
-    /// Returns the backup before the damaged one, `tried`, with the number of its repository.
-    /// `name` is the volume that is being restored, and `tried_ms` is the time of `tried`.
+    /// Returns the backup to try after `tried`, from the time `tried_ms`, has turned out to be
+    /// damaged. That is the next older one, with the number of its repository.
+    ///
+    /// The restore of the volume `name` began in `first_repository`. The same volume's other
+    /// repositories are searched too, unless their nodes are offline.
     fn next_older_backup(
         &self,
         name: &str,
@@ -275,8 +285,10 @@ impl State {
         let is_untried =
             |at_ms: u64| at_ms < tried_ms || (at_ms == tried_ms && tried.snapshot == LATEST);
 
-        // No user supervises a failover, so it must not bring back data that a user has replaced.
-        // Only a failover lists volumes that are restored `together`.
+        // A failover is recognized by `together`, its list of volumes that are restored as a group.
+        // No user supervises it, so it must not bring back data that a user has replaced. It may
+        // use only the backups made since the lost volume was created, or the one from which that
+        // volume was restored.
         let is_failover = !tried.together.is_empty();
         let lost_volume = if is_failover { self.volume(name) } else { None };
         let is_of_current_data = |at_ms: u64| match lost_volume {

@@ -139,6 +139,8 @@ fn is_needed(script: &ScriptRecord, candidate: &ModuleSet) -> bool {
 
 /// Returns the versions of a project to which a rollback may return.
 fn rollback_targets(script: &ScriptRecord) -> [Option<&ModuleSet>; 3] {
+    // The newest version that a user has submitted may not be deployed yet, or may have failed to
+    // deploy. So find two predecessors: that of the submitted version, and that of the running one.
     let before_submitted = script.previous_version();
     let before_deployed = script
         .deployed()

@@ -124,6 +124,7 @@ impl State {
     /// The machine cannot take them. The message is meant for the user.
     pub(crate) fn check_takes_disks(&self, node: NodeId, count: usize) -> Result<(), String> {
         let name = self.nodes.get(&node).map_or("the node", |node| node.name.as_str());
+        // `site` has what AWS has reported about the machine, such as its availability zone.
         let Some(site) = self
             .instance_of(node)
             .filter(|machine| machine.id.is_some())
@@ -143,6 +144,8 @@ impl State {
         if attached + count > DISKS_PER_NODE_MAX {
             return Err(format!("{name} takes at most {DISKS_PER_NODE_MAX} disks"));
         }
+        // Each attachment takes the machine's next device name. So a machine can run out of names
+        // even if few disks are attached now.
         if site.devices_used as usize + count > DEVICES_MAX as usize {
             return Err(format!(
                 "{name} has used up its device names; `disco node rm {name}` replaces its machine"
@@ -235,8 +238,8 @@ impl State {
 
     /// Advances the cloud disk of the volume `number` by one step, according to `change`.
     ///
-    /// `seen_generation` is the disk's sequence number that the author of the change saw. Refuses
-    /// if the disk has advanced since, or if the change does not fit its step.
+    /// `seen_generation` is the disk's `generation` at the time when the change was planned.
+    /// Refuses if the disk has advanced since, or if the change does not fit its step.
     pub(super) fn change_disk(
         &mut self,
         number: u64,
@@ -256,7 +259,8 @@ impl State {
         let mut node = current.volume.node;
         let mut disk = current.disk.clone();
 
-        // Cancelling a user's move leaves the disk in its step.
+        // A user has asked to move the disk to another node, and the leader has given that up. Drop
+        // the request, and leave the disk in its step.
         if let DiskChange::NotMoved(reason) = &change {
             let disks = &mut self.volumes.get_or_insert_default().disks;
             disks.entry(number).and_modify(|disk| disk.moves_to = None);
@@ -264,6 +268,7 @@ impl State {
             return CommandOutcome::Done;
         }
 
+        // This call also updates `disk`, and sets `node` if the disk goes to another node.
         let Some(step) = self.next_disk_step(&name, is_in_trash, &mut disk, &mut node, change)
         else {
             return stale();
@@ -286,8 +291,13 @@ impl State {
     }
 
     /// The state machine of a cloud disk. Returns the step that `change` leads to, or `None` if the
-    /// change is not possible now. Updates the other fields of `disk`, and sets `node` if the disk
-    /// of the volume `name` changes its node.
+    /// change is not possible now. Also updates the other fields of `disk`, and sets `node` if the
+    /// disk of the volume `name` changes its node. `is_in_trash` says that a user has removed the
+    /// volume.
+    ///
+    /// A step is named after the work to do next, and a change mostly after work that is done. For
+    /// example, `Opened` ends the step `Open`. The leader's own decisions are `Leave`, which takes
+    /// the disk from its node, and `Assign`, which gives a free disk to a node.
     fn next_disk_step(
         &mut self,
         name: &str,
@@ -311,6 +321,7 @@ impl State {
                     self.event("volume.moved", name, &destination.unwrap_or_default());
                 }
                 disk.is_formatted = true;
+                // The disk has reached the node to which a user asked to move it.
                 if disk.moves_to == Some(*node) {
                     disk.moves_to = None;
                 }
@@ -331,6 +342,7 @@ impl State {
             }
             (Free, DiskChange::Assign(to)) if !is_in_trash => {
                 self.check_disk_can_move_to(disk, to).ok()?;
+                // The new node's machine must have room for one more disk.
                 self.check_takes_disks(to, 1).ok()?;
                 disk.attachment = self.allocate_device_name(to)?;
                 *node = to;

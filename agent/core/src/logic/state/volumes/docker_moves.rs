@@ -83,13 +83,14 @@ impl State {
         })
     }
 
-    /// Returns a problem for each Compose stack whose move from Docker to Disco, or back, is not
-    /// finished. Such a stack may be running nowhere.
+    /// Returns a problem for each Compose stack whose move from Docker to this cluster (Disco), or
+    /// back, is not finished. Such a stack may be running nowhere.
     pub(crate) fn move_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for (project, moved) in self.docker_moves() {
             let services = self.services_of_move(project, &moved);
-            // A move back to Docker has stopped Disco's services, and got no further.
+            // A move back to Docker has begun, and has already removed or stopped services in the
+            // cluster. In the phases that use this test, Docker has not taken over yet.
             let is_return_unfinished = || {
                 moved.is_returning
                     && (services.is_empty() || services.iter().any(|it| self.is_halted(it)))

@@ -119,10 +119,10 @@ impl State {
             return Vec::new();
         }
 
-        // The history lacks tasks that may be running but have not been reported yet, so collect
-        // the volumes that they can write to. This includes the separate job that runs the
-        // service's database migrations, which may write until it ends, even if it was told to
-        // stop.
+        // An image is added to a volume's writers only when a node reports that it has run. So also
+        // collect the volumes of the tasks with another image that may be running unreported. That
+        // includes the service's migration job, which may write until it ends, even after it was
+        // told to stop.
         let migration_job = migration_name(name);
         let written_by_unreported: Vec<&str> = self
             .tasks_of(name)
@@ -185,9 +185,9 @@ impl State {
         backups.filter(|backup| backup.at_ms <= changed_ms).max_by_key(|backup| backup.at_ms)
     }
 
-    /// Returns the first run on `volume` of an image that is newer than the one in `old_spec`, an
-    /// earlier spec of the service `name`. Such a run may have migrated the data, which makes it
-    /// unsafe to go back to `old_spec`.
+    /// Returns the first of the `volume`'s writers whose image is newer than the one in `old_spec`,
+    /// an earlier spec of the service `name`. That writer may have migrated the data, which makes
+    /// it unsafe to go back to `old_spec`.
     fn first_newer_writer(
         &self,
         name: &str,
@@ -196,12 +196,12 @@ impl State {
     ) -> Option<&VolumeWriter> {
         let writers = self.volume(volume)?.writers.as_ref()?;
         let image = old_spec.image_fingerprint()?;
-        // If the old image is not in the history, all entries count as later.
+        // If the old image is not among the writers, all writers count as later.
         let old_index = position_of_writer(writers, name, image).unwrap_or(0);
         let mut later = writers.iter().skip(old_index);
-        // A run by another service counts too if it used this service's current image, as a
-        // migration job does. If this service has been removed, its current image is unknown. To be
-        // safe, runs by all other services then count.
+        // Another service that writes to the volume counts only if it ran this service's current
+        // image, as a migration job does. If this service was removed, that image is unknown, so
+        // every other service counts.
         let may_be_same_program = |writer: &VolumeWriter| match self.services.get(name) {
             Some(service) => service.spec().image_fingerprint() == Some(writer.image),
             None => true,

@@ -1,9 +1,7 @@
-//! Mounts of paths in the user's project folder, like `./data`. `disco apply` uploads such a path
-//! as an archive: `LocalFiles` is the mount, and `packed` is its archive. If a service may write to
-//! the path, the node unpacks the archive into a volume, at the mount's `location_in_volume`.
-//! A `Declaration` is the list of services that results from running the project's cluster.js.
+//! Handles mounts of paths in the user's project folder, like `./data` (`LocalFiles`).
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `disco apply` uploads such a path as an archive. If a service may write to the path, the node
+//! unpacks the archive into a volume. A `Declaration` lists the services that a deploy asks for.
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -39,10 +37,8 @@ impl State {
         paths
     }
 
-    /// Completes a declaration with what only the cluster knows: its backup bucket, the uploaded
-    /// content that mounts already have, and the folders that services share. Names in the
-    /// declaration must already have their project's prefix. `is_dry_run` says that it is only
-    /// being previewed.
+    /// Completes a declaration with what only the cluster knows. Names in the declaration must
+    /// already have their project's prefix. `is_dry_run` says that it is only being previewed.
     pub fn complete_declaration(
         &self,
         project: &ProjectName,
@@ -51,12 +47,15 @@ impl State {
     ) {
         // A project that asks for backups in S3 gets the bucket that the cluster already has.
         self.share_own_bucket(project, declaration);
+        // If the files of a mount are unchanged, keep its deployed archive, so that the service
+        // does not restart.
         for (name, spec) in &mut declaration.services {
             let deployed_spec = self.services.get(name).map(|service| service.spec());
             for files in local_files_mut(spec) {
                 self.reuse_deployed_content(project, files, deployed_spec);
             }
         }
+        // Note which services mount the same host folder, so that they are placed on one node.
         self.record_shared_folders(project, declaration, is_dry_run);
     }
 
@@ -68,13 +67,15 @@ impl State {
         declaration: &mut Declaration,
         is_dry_run: bool,
     ) {
-        // An upgrade must change no service, so skip a project that an older release has applied.
+        // A project gets this feature, together with volumes for paths like `./data`, only when a
+        // user deploys it with a release that has them. A mere upgrade must change no service.
         let is_from_older_release = !self.uses_implicit_volumes(project, is_dry_run);
         if is_from_older_release {
             return;
         }
-        // cluster.js may also run again without a new apply, for example after a leader change.
-        // Existing services then keep the folders that are recorded for them.
+        // The last argument below is true if a user is deploying or previewing a change. It is
+        // false if cluster.js has merely run again, as after an election. Existing services then
+        // keep the folders that are recorded for them.
         let has_unapplied_version =
             self.script_of(project).is_some_and(|script| script.applied != script.version);
         self.share_folders(declaration, is_dry_run || has_unapplied_version);
@@ -91,12 +92,15 @@ impl State {
         let deployed = deployed_spec.and_then(|spec| same_mount_in(spec, files));
         let has_volume = files.volume.as_ref().is_some_and(|volume| self.volume(volume).is_some());
 
-        // Earlier releases did not set `location_in_volume`. They fill a volume only once, when it
-        // is created, so ignore new uploads for such a mount.
+        // `packed` is the mount's archive. A mount without `location_in_volume` comes from an
+        // earlier release. Its volume is filled only once, when it is created, so ignore new
+        // uploads.
         if has_volume && files.location_in_volume.is_none() {
             files.packed = deployed.and_then(|deployed| deployed.packed);
             return;
         }
+        // `set_first_archive` records from which archive an old release has filled the volume, if
+        // that is known. The node needs it to tell which files the service has changed since.
         let Some(deployed) = deployed else {
             set_first_archive(files, None);
             return;
@@ -106,6 +110,8 @@ impl State {
         let has_same_content =
             files.fingerprint.is_some() && files.fingerprint == deployed.fingerprint;
         // A user may also apply from a computer that lacks the folder, once a volume has its files.
+        // Keep the archive then too, unless a node is holding back changes from the last upload. In
+        // that case, applying without the folder is how the user cancels that upload.
         let is_only_in_volume = has_volume && files.packed.is_none();
         if has_same_content || (is_only_in_volume && !self.can_cancel_upload(project, files)) {
             reuse_archive(files, deployed);
@@ -200,8 +206,8 @@ impl State {
             || self.script_of(project).is_some_and(|script| script.local_volumes.is_some())
     }
 
-    /// Returns the project's paths that may have a volume of their own, each with whether it is a
-    /// single file.
+    /// Returns the project's paths, like `./data`, for which Disco may have created a volume, each
+    /// with whether it is a single file. The caller checks which of these volumes exist.
     fn paths_that_may_have_volumes(
         &self,
         project: &ProjectName,
@@ -209,8 +215,9 @@ impl State {
     ) -> LocalVolumes {
         let mut is_file_by_path = self.local_volumes(project);
 
-        // Earlier releases forgot a path when its service was removed, although its volume stayed.
-        // The declaration may mount such a folder again, so add its folders too.
+        // The list above is the project's stored record of such paths. Earlier releases dropped a
+        // path from it when its service was removed, although the volume stayed. So add the folders
+        // that the declaration mounts too.
         for files in declaration.services.values().flat_map(local_files) {
             if files.location_in_volume.as_ref().is_some_and(|location| !location.is_file) {
                 is_file_by_path.entry(files.declared_path().to_owned()).or_insert(false);
@@ -228,6 +235,7 @@ impl State {
         declaration: &Declaration,
     ) -> Vec<VolumeMerge> {
         let mounts = || declaration.services.values().flat_map(local_files);
+        // The paths that may have a volume already, each with whether it is a single file.
         let is_file_by_path = self.paths_that_may_have_volumes(project, declaration);
 
         // A volume is merged if no declared service uses it, and its path lies in a declared
@@ -244,6 +252,7 @@ impl State {
                     files.location_in_volume.as_ref().filter(|it| contains(&it.root, path))?;
                 Some((files.volume.clone()?, &location.root))
             })?;
+            // For `./data/db` inside `./data`, this is `db`.
             let relative_path = below(root, path);
 
             // The volume of a single file holds that file under its name, so it goes into the
@@ -259,8 +268,8 @@ impl State {
     }
 
     /// Checks that applying `declaration` would not require data to move to another node, which
-    /// only `disco volume move` may do. Returns the node of each volume that exists, or whose node
-    /// the declaration determines.
+    /// only `disco volume move` may do. Returns the node of each existing volume, and of each new
+    /// volume that can only be created on one particular node.
     ///
     /// # Errors
     /// Returns a message with advice if volumes that must be merged or used together are on
@@ -282,7 +291,8 @@ impl State {
             volume_nodes.insert(&merge.into, node);
         }
 
-        // Each check may assign nodes to new volumes, which then also bind the later services.
+        // Each check may add new volumes to `volume_nodes`. A service that is checked later and
+        // mounts such a volume must then run on the same node.
         for (name, spec) in &declaration.services {
             self.check_service_volumes_colocated(project, name, spec, &mut volume_nodes)?;
         }
@@ -293,8 +303,11 @@ impl State {
         Ok(volume_nodes.into_iter().map(|(name, node)| (name.to_owned(), node)).collect())
     }
 
-    /// Checks that the inner volume of `merge` can be copied into the outer one, and returns the
-    /// node where that happens. `volume_nodes` has the node of each volume.
+    /// Checks that one volume can be merged into another, and returns the node where that happens.
+    /// `volume_nodes` has the node of each volume.
+    ///
+    /// Suppose that `./data/db` has a volume, and the project now mounts `./data`. The "inner"
+    /// volume, `from`, is then copied into the folder `db` (`subpath`) of the "outer" one, `into`.
     ///
     /// # Errors
     /// The declaration still has options for the inner volume, or the volumes are on different
@@ -312,6 +325,7 @@ impl State {
         let merge_text =
             format!("the volume `{inner}` becomes the folder /{below} of the volume `{outer}`");
 
+        // Despite its name, `backups` holds all options of volumes.
         let inner_has_options = declaration.backups.as_ref().is_some_and(|options| {
             options.volumes.contains_key(from)
                 || options.sizes.contains_key(from)
@@ -342,7 +356,8 @@ impl State {
     /// - An update adds a volume at a path where the old container has stored files. These are
     ///   copied into the volume, so it must be created on that container's node.
     ///
-    /// `volume_nodes` maps each volume to its node. In the second case, the new volumes are added.
+    /// `volume_nodes` maps each volume to its node. In the second case, this function adds the
+    /// service's new volumes to that map, with the old container's node.
     ///
     /// # Errors
     /// Returns a message that names a volume on another node.
@@ -356,6 +371,7 @@ impl State {
         let is_new_volume = |mount: &&Mount| {
             mount.source.volume().is_some_and(|volume| !volume_nodes.contains_key(volume))
         };
+        // The second case: `old_task` has files that must be copied into the volumes of `mounts`.
         let old_container_node = match self.task_with_files_for_volumes(name, spec) {
             Some((old_task, mounts)) if mounts.iter().any(is_new_volume) => Some(old_task.node),
             _ => None,
@@ -582,10 +598,13 @@ fn counts_as_restart_upload(
     let deployed = service.and_then(|service| same_mount_in(service.spec(), files));
     let is_deployed_marked = deployed.is_some_and(is_from_restart);
 
-    // An unchanged archive keeps its mark until the user runs `disco apply`.
+    // The archive (`packed`) is unchanged. A mark stays through another restart, and if the same
+    // version is merely evaluated again. Anything else, such as a new `disco apply`, removes it.
     if deployed.is_some_and(|deployed| deployed.packed == files.packed) {
         return is_deployed_marked && (origin.is_restart || origin.is_already_applied);
     }
+    // An automatic rollback keeps the mark if it returns to an upload whose deletions the user has
+    // never confirmed. Any other rollback restores the old files exactly.
     if origin.is_rollback {
         return is_deployed_marked && rolls_back_to_unconfirmed_upload(files, service, origin);
     }

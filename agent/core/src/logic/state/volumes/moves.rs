@@ -75,9 +75,12 @@ impl State {
             .collect()
     }
 
-    /// Returns a message if a service that uses the volume `name`, or a volume that would move with
-    /// it, cannot run on the node `to`. For example, the service may mount a socket of its current
-    /// node.
+    /// Returns a message if the volume `name` cannot move to the node `to`, because a service that
+    /// would have to follow cannot run there. For example, the service may mount a socket of its
+    /// current node.
+    ///
+    /// Volumes that are used together move together, so the services of all those volumes are
+    /// checked.
     fn placement_obstacle_to_move(&self, name: &str, to: NodeId) -> Option<String> {
         let node_name = &self.nodes.get(&to)?.name;
         let moving_volumes = self.used_together(name);
@@ -88,6 +91,7 @@ impl State {
                 && let Some(constraint) =
                     self.constraint_excluding_node(&service.name, service.spec(), to)
             {
+                // Describe the constraint, and what the user can do about it.
                 let reason = self.explain_tie_with_advice(&constraint);
                 return Some(format!(
                     "service {} cannot run on {node_name}: {reason}",
@@ -101,6 +105,9 @@ impl State {
     /// Begins to move the volume `name` to the node `to`, together with the volumes that services
     /// use with it.
     ///
+    /// An ordinary volume is copied. A cloud disk is reattached, and a mirrored volume is
+    /// replicated.
+    ///
     /// Repeating the command changes nothing, and naming the volume's current node cancels its
     /// move. Refuses if the services cannot run on `to`, or if another move is in progress.
     pub(super) fn volume_move(&mut self, name: &str, to: NodeId) -> CommandOutcome {
@@ -110,7 +117,8 @@ impl State {
             });
         };
 
-        // A host path that exists on every node needs no copy. Only its record moves.
+        // A host path that exists on every node needs no copy. For such a path, the second call
+        // assigns its record to `to`, which must be online, and returns true.
         if self.is_present(to) && self.reassign_node_local_path(name, to) {
             return CommandOutcome::Done;
         }
@@ -144,8 +152,10 @@ impl State {
     }
 
     /// Begins to copy the volume `name`, and the volumes that are used with it, from the node
-    /// `from` to the node `to`. Refuses if that node takes no tasks, if a bind mount among them
-    /// cannot move, or if the cluster's limits leave no room for the temporary records.
+    /// `from` to the node `to`.
+    ///
+    /// Refuses if `to` takes no tasks, if a bind mount among the volumes cannot move, or if the
+    /// cluster's limits leave no room for the temporary records.
     fn begin_move_by_copy(&mut self, name: &str, from: NodeId, to: NodeId) -> CommandOutcome {
         if !self.nodes.get(&to).is_some_and(|node| self.takes_tasks(node)) {
             return CommandOutcome::refused(
@@ -166,6 +176,8 @@ impl State {
             return CommandOutcome::refused("invalid", reason);
         }
 
+        // Each volume needs a temporary repository, and a new volume on `to`. The new volume is
+        // listed in the trash while it is filled, which hides it from services.
         let repositories_max = self.capacity().repositories;
         let volumes_max = self.capacity().volumes;
         let volumes = self.volumes.get_or_insert_default();
@@ -182,6 +194,7 @@ impl State {
 
         let parts =
             group.into_iter().map(|(name, old)| self.prepare_move_target(name, old, to)).collect();
+        // `Early` is the first copy, which is made while the services still run.
         let moving =
             VolumeMove { from, to, step: MoveStep::Early, volumes: parts, done: 0, failures: 0 };
         self.volumes.get_or_insert_default().moving = Some(Box::new(moving));
@@ -192,7 +205,9 @@ impl State {
     /// repository for the transfer. Returns this volume's entry for the record of the move.
     fn prepare_move_target(&mut self, name: String, old: VolumeRecord, to: NodeId) -> MovingVolume {
         let now = self.stamp_ms;
-        // Mark the volume as having data already, because nothing uses it before the data arrives.
+        // `is_filled` says that a volume has data. It can be set now, because no service sees this
+        // volume before the data has arrived. It stays unset in a cluster whose release lacks the
+        // flag.
         let is_filled = self.filled_flag_if_supported();
         let old_number = old.number;
 
@@ -203,7 +218,8 @@ impl State {
         volumes.last = repository;
 
         // Until its data has arrived, the new volume is listed in the trash, where services cannot
-        // see it. `import` marks it as the target of a transfer, and may be any unique ID.
+        // see it. `import` is the ID of the transfer that fills it. The volume's number serves as
+        // that ID.
         let record = VolumeRecord {
             node: to,
             number: new_number,
@@ -278,6 +294,8 @@ impl State {
             self.nodes.get(&moving.to).map(|node| format!("to {}", node.name)).unwrap_or_default();
         for MovingVolume { name, old: old_number, new: new_number, .. } in moving.volumes {
             let volumes = self.volumes.get_or_insert_default();
+            // The new volume was hidden in the trash while it was filled. Take it out, and give it
+            // the old volume's `writers`, the history of the images that have run on the data.
             let mut arrived =
                 volumes.trashed.remove(&new_number).expect("`check_move` has found the new volume");
             arrived.record.writers =
@@ -297,9 +315,11 @@ impl State {
                 repository.is_due &= repository.node() != Some(moving.to);
             }
             if name.starts_with('/') {
-                // The old folder belongs to its machine, so it stays there.
+                // This is a bind mount. Its old folder is not put into the trash, but stays on the
+                // old machine. Only drop what the cluster has recorded about that path there.
                 self.change_host(moving.from, |host| host.forget(&name));
             } else {
+                // `is_replaced` records that another volume has taken over the name.
                 let old_volume = TrashedVolume::new(name.clone(), old_volume, self.stamp_ms);
                 volumes
                     .trashed
@@ -333,6 +353,8 @@ impl State {
     /// together have changed, the destination node is leaving, or the data there was deleted.
     pub(super) fn cancel_move_if_impossible(&mut self) {
         let Some(moving) = self.moving() else { return };
+        // Compare the volumes that are used together now with those at the start of the move. Each
+        // `part` of the move has the numbers of an `old` volume and of its `new` copy.
         let current_volumes = moving
             .volumes
             .first()
@@ -341,6 +363,8 @@ impl State {
         let current_numbers = current_volumes.iter().map(|(_, volume)| volume.number);
         let numbers_at_start = moving.volumes.iter().map(|part| part.old);
 
+        // The new copies are listed in the trash, so one that is missing there was deleted. A user
+        // can do that, and an unfinished copy also expires after a day.
         let reason = if !current_numbers.eq(numbers_at_start) {
             "the volumes of its services have changed meanwhile"
         } else if self.nodes.get(&moving.to).is_none_or(|node| self.is_leaving(node)) {

@@ -109,12 +109,14 @@ impl State {
                 key_owner: Some(ProjectName::FIRST),
                 ..bucket
             })),
-            // A folder is lost with the volume's node. So it is inherited only if there is no
-            // second node that could store the backups.
+            // A backup folder is on the machine that has the volume, so both can be lost together.
+            // A backup on a second node is safer. So inherit the folder only if there is no such
+            // node.
             folder => {
                 let can_store_backups = |node: &&NodeRecord| {
-                    // A volunteer's machine belongs to an outsider, who must not get the data. And
-                    // backups could use up a disk quota that the node's owner has set.
+                    // Two kinds of node store no backups. A "volunteer" belongs to an outsider, who
+                    // must not get the data. And if a node's owner has limited its disk use,
+                    // backups could exhaust that.
                     let has_disk_quota = || node.offer().configured.disk.is_some();
                     !is_volunteer(node) && !has_disk_quota()
                 };
@@ -253,10 +255,13 @@ impl State {
         locations
     }
 
-    /// Returns the volumes that are backed up to a bucket or folder, and whose backup password no
-    /// user has confirmed to have saved outside the cluster. A volume without backups counts if it
-    /// has a schedule.
+    /// Returns the volumes whose backup password the user still has to save outside the cluster.
+    ///
+    /// This concerns the volumes that are backed up to a bucket or folder. A volume that has no
+    /// backups yet counts if it has a schedule.
     pub(crate) fn volumes_with_unsaved_password(&self) -> Vec<&str> {
+        // A repository's password is derived from its name. So a user who has confirmed saving one
+        // password has saved that of all repositories with the same name.
         let saved: BTreeSet<&str> = self
             .repositories()
             .filter(|(_, repository)| repository.is_password_saved.is_some())
@@ -266,6 +271,7 @@ impl State {
         for (name, volume) in
             self.volumes().filter(|(name, _)| self.configured_backup_location(name).is_some())
         {
+            // Check the repository into which the volume's latest backup went, or was meant to go.
             let is_unsaved = match self.last_attempted_repository(volume) {
                 Some(repository) => !saved.contains(repository.name.as_str()),
                 None => self.volume_backup_options(name).every_ms.is_some(),

@@ -155,8 +155,9 @@ impl State {
             return self.describe_other_data_on(node, name);
         }
 
-        // If the list is too long, cut it after a complete entry. Until the cluster is upgraded,
-        // cut it anywhere, because all managers must produce the same text.
+        // If the list is too long, cut it after a complete entry. An entry like `data (used by db)`
+        // ends in a parenthesis. Releases before `CODES` cut the list anywhere, and all managers
+        // must produce the same text.
         let full_list = volumes.join(", ");
         let mut list = bounded(&full_list, EVENT_TEXT_BYTES_MAX);
         if list != full_list
@@ -170,8 +171,10 @@ impl State {
     }
 
     /// Returns a short description of each volume on the node, including old volumes that restored
-    /// backups have replaced. Stops once the descriptions are too long for a message, because each
-    /// requires a scan of all services.
+    /// backups have replaced.
+    ///
+    /// Describing a volume is slow, because it searches all services for its users. So this stops
+    /// once there is more text than a message can hold.
     fn describe_volumes_on(&self, node: NodeId) -> Vec<String> {
         let current = self.volumes_on(node).map(|name| self.volume_text(name));
         // A replaced volume may have writes that the restored backup lacks.
@@ -181,7 +184,7 @@ impl State {
         let mut descriptions = Vec::new();
         let mut total_bytes = 0;
         for text in current.chain(replaced) {
-            // The list may end well past the limit. The caller cuts it to length.
+            // Stop only after one more entry than fits. The caller cuts the list to length.
             let is_over_limit = total_bytes > EVENT_TEXT_BYTES_MAX;
             total_bytes += text.len();
             descriptions.push(text);
@@ -195,12 +198,15 @@ impl State {
     /// Describes the first thing other than a volume that prevents the removal of the node, such as
     /// a mirror or an irreplaceable backup. `name` is the node's name.
     fn describe_other_data_on(&self, node: NodeId, name: &str) -> Option<String> {
+        // The only copy of a mounted folder, or a socket, network or device that a task needs.
         if let Some(obstacle) = self.obstacle_to_removal(node) {
             return Some(format!("{name} has {}", obstacle.what));
         }
         if let Some(volume) = self.mirrors_on(node).next() {
             return Some(format!("{name} has the mirror of the volume {volume}"));
         }
+        // Backups of data that exists nowhere else: either the volume has suddenly lost most of its
+        // files since, or it was removed.
         if let Some(repository) = self.irreplaceable_backups_on(node).next() {
             let volume = repository.volume_name();
             let has_volume_lost_data = repository.last_before_data_loss.is_some();
@@ -213,6 +219,7 @@ impl State {
                 )
             });
         }
+        // The newest backup of a volume that still exists, but on a lost node.
         let lost_volume = self.last_backups_on(node).next()?;
         Some(format!(
             "{name} has the newest backup of the volume {lost_volume}, whose node is lost"
@@ -354,14 +361,16 @@ impl State {
         if self.volume(name).is_some() {
             return;
         }
-        // `is_new` records that the volume has yet to be used for the first time.
+        // `is_new` records that the volume has yet to be used for the first time. The flag stays
+        // unset until the whole cluster runs a release that knows it.
         let is_new = self.new_flag_if_supported();
         let volumes = self.volumes.get_or_insert_default();
         volumes.last += 1;
         let number = volumes.last;
         let record = VolumeRecord { is_new, ..VolumeRecord::new(node, self.stamp_ms, number) };
         volumes.by_name.insert(name.to_owned(), record);
-        // `None`: the volume was not restored from any of those backups.
+        // Give the volume the existing backups under its name. `None` says that it starts empty,
+        // and was not restored from a backup.
         self.attach_backups_to_volume(name, None);
         self.add_disk(name, number, node);
         let node_name =

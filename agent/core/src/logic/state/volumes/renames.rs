@@ -44,6 +44,8 @@ impl State {
             return CommandOutcome::because(RefusalReason::VolumeExists { volume: to });
         }
 
+        // Move the volume that has the name `to` into the trash, and start the retention period of
+        // its backups, as for any removed volume. `replaced` is its number.
         if let Some(replaced) = self.volume(&to).map(|replaced| replaced.number) {
             if let Err(refused) = self.move_volume_to_trash(&to) {
                 return refused;
@@ -56,6 +58,7 @@ impl State {
                 .and_modify(|replaced| replaced.is_replaced = true);
         }
 
+        // The renamed volume's own backups follow it to the new name.
         self.rename_repositories(record.number, &to);
 
         let names = record.former_names.get_or_insert_default();
@@ -66,6 +69,8 @@ impl State {
         volumes.remove(name);
         volumes.insert(to.clone(), record);
 
+        // Backups belong to a name, so the volume also gets those that were already filed under
+        // `to`.
         self.attach_backups_to_volume(&to, None);
         self.stop_users_of(name);
         self.event("volume.renamed", &to, &format!("it was {name}"));
@@ -91,8 +96,10 @@ impl State {
                 // `owner` holds the name of the repository's volume, and `volume` its number.
                 repository.owner = Some(new_name.to_owned());
             } else if repository.volume == number {
-                // An earlier rename has displaced this repository, so it stays behind. Link it to
-                // the deleted volume again, whose backups it holds.
+                // The repository is attached to this volume, but was displaced by an earlier
+                // rename: it holds the backups of the deleted volume that had the name before. So
+                // it does not follow. Attach it to that deleted volume again, whose number is in
+                // `replaced_volume`.
                 let deleted_volume = repository.replaced_volume.take();
                 repository.volume = deleted_volume.unwrap_or_default();
                 repository.is_displaced = None;

@@ -78,8 +78,9 @@ impl State {
     fn newest_verified_ms_in(&self, repository: &Repository) -> Option<u64> {
         let newest = repository.newest.as_ref()?;
 
-        // A backup normally reads back the files (restic's packs) that it has just added. Newer
-        // releases count that as verified, unless some read in this repository has failed.
+        // A backup normally reads back the files (restic's packs) that it has just added. Since the
+        // release `PLACES`, that counts as verifying it, unless some read in this repository has
+        // failed. `unverified_ms` holds the times of such failures.
         let has_read_new_packs = newest.details.unwrap_or_default().has_verified_packs;
         let has_failed_read = repository.unverified_ms.is_some();
         let is_newer_release = self.allows(kinds::PLACES);
@@ -87,7 +88,8 @@ impl State {
             return Some(newest.at_ms);
         }
 
-        // Otherwise rely on the periodic check of all data.
+        // Otherwise rely on the periodic check of all data, which has verified the backups up to
+        // `verified_ms`.
         let checked_until_ms = repository.verified_ms?;
         repository
             .listed()
@@ -120,8 +122,13 @@ impl State {
         Protected { times_ms, all_until_ms: self.protected_until_ms(volume) }
     }
 
-    /// Returns the time of the volume's newest backup, and the times of the backups that stand in
-    /// for it if it is damaged, holds the wrong data, or is lost with the volume's disk.
+    /// Returns the times of five backups of the volume, which may coincide. The newest backup alone
+    /// is not enough for a restore, because it may be unusable. In order:
+    /// - the newest of all;
+    /// - the newest in an undamaged repository;
+    /// - the newest that holds the volume's current data;
+    /// - the newest in a regular backup location, as opposed to a last-resort copy on its own node;
+    /// - the newest that was verified by reading it back.
     fn newest_backup_times(&self, volume: u64) -> [Option<u64>; 5] {
         let repositories = || self.repositories_of(volume).map(|(_, repository)| repository);
         let newest = repositories().filter_map(Repository::at_ms).max();
@@ -168,6 +175,8 @@ impl State {
     /// Returns the backups in the repository `number` that may be deleted, oldest first. If they
     /// include the repository's newest backup, the whole repository may be deleted.
     pub(super) fn deletable_backups(&self, number: u64, repository: &Repository) -> Vec<BackupRef> {
+        // Skip a repository that is being deleted, was inherited from another cluster, or is in use
+        // by a move or a restore.
         if self.must_stay_untouched(number, repository) {
             return Vec::new();
         }
@@ -176,7 +185,8 @@ impl State {
         let deletable: Vec<BackupRef> =
             repository.listed().filter(|backup| !protected.has(backup)).collect();
 
-        // The newest backup can be deleted only together with the whole repository.
+        // The repository's own newest backup can be deleted only together with the whole
+        // repository. That is not done while a new backup into it is pending (`is_due`).
         let awaits_new_backup = repository.is_due;
         if includes_all_backups(&deletable, repository) && !awaits_new_backup {
             return deletable;
@@ -198,6 +208,8 @@ impl State {
         let name = last.volume_name().to_owned();
         let retention_ms = self.backup_retention_ms(&name);
 
+        // A long pause between two backups counts as at most `gap_max_ms` toward a backup's age.
+        // Otherwise the first backup after a pause would expire all earlier ones at once.
         let gap_max_ms = self.longest_counted_gap_ms(&name, retention_ms);
         let times: BTreeSet<u64> = self
             .repositories_of(volume)
@@ -219,6 +231,7 @@ impl State {
                 .unwrap_or_default();
             deletable.retain(is_expired);
             if deletable.first().is_some_and(is_overdue) {
+                // Take the backups off the list, and request their deletion.
                 self.unlist(number, &deletable);
             }
         }
@@ -252,9 +265,9 @@ impl State {
     fn next_cleanup_step(&self, number: u64, repository: &Repository) -> Vec<BackupRef> {
         let mut deletable = self.deletable_backups(number, repository);
 
-        // A repository is displaced when its volume is gone and another volume was renamed to that
-        // volume's name. Keep the repository's newest backup, which is the last copy of the old
-        // data.
+        // Suppose that `db` was deleted, and another volume was renamed to `db`. The old repository
+        // is then flagged as displaced. Keep its newest backup, whose time is `repository.at_ms()`,
+        // because that is the last copy of the old data.
         if repository.is_displaced.is_some() {
             deletable.retain(|backup| Some(backup.at_ms) != repository.at_ms());
         }
@@ -336,20 +349,22 @@ impl State {
         let newest_expired = repository.pruning.and_then(|pruning| pruning.up_to);
 
         // If backups have suddenly become much smaller, or could not be read back, the earlier ones
-        // may be the only good ones.
+        // may be the only good ones. `last_good` is the last backup before such trouble.
         let last_good_ms = self.protected_until_ms(repository.volume);
         let is_before_trouble =
             |backup: &BackupRef| last_good_ms.is_some_and(|ms| backup.at_ms <= ms);
         let last_good = repository.listed().filter(is_before_trouble).last();
 
         Retention {
-            // Delete these snapshots.
+            // Delete these single snapshots. They come from a frequent schedule, of whose older
+            // backups only one per hour or day is kept.
             thinned: self.thinned_snapshots_to_delete(repository),
-            // Delete this snapshot and all older ones.
+            // Delete the expired snapshots: this one and all older ones. The next two fields are
+            // exceptions.
             up_to: newest_expired.map(|backup| backup.snapshot()),
-            // But keep this snapshot and all older ones.
+            // Never delete the snapshots up to and including this one.
             last_before_data_loss: last_good.map(|backup| backup.snapshot()),
-            // Also keep the backups that the cluster still lists, because they can be restored.
+            // Never delete a backup that the cluster still lists as restorable.
             protected: repository.listed().map(|backup| backup.snapshot()).collect(),
         }
     }

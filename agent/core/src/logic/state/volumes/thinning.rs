@@ -72,11 +72,11 @@ impl State {
     /// Thins out the backups in the repository `number`, after it has got a new backup. Takes those
     /// that are no longer needed off its list, and requests their deletion.
     ///
-    /// Each snapshot to delete is named by its ID. So a node with a wrong clock cannot delete
-    /// others, and snapshots that the cluster does not list are safe.
+    /// The request names each snapshot by its ID, not by its age. So a wrong clock on a node cannot
+    /// cause other snapshots to be deleted.
     pub(super) fn thin_backups(&mut self, number: u64) {
-        // `pruning` is set until the node has carried out the previous deletion. Do nothing
-        // meanwhile. If the storage refuses deletions, its backups then stay listed and restorable.
+        // Do nothing while the previous deletion is pending (`pruning`). A storage may refuse all
+        // deletions, and its backups should then stay on the list, where users can restore them.
         let Some(repository) = self.repository(number).filter(|it| it.pruning.is_none()) else {
             return;
         };
@@ -84,9 +84,9 @@ impl State {
         let mut expendable: BTreeSet<u64> = rounds(repository).collect();
         expendable = &expendable - &rounds_to_keep(&expendable, self.stamp_ms);
 
-        // Keep a round for all its volumes if any repository must keep its backup of that round,
-        // for example because it preceded an update. Ignore repositories that are being deleted
-        // (`is_obsolete`).
+        // One volume may have to keep its backup of a round, for example because it preceded an
+        // update. Then the volumes that were backed up with it keep that round too, so that they
+        // can be restored together. Ignore repositories that are being deleted (`is_obsolete`).
         for (peer_number, peer) in self.repositories().filter(|(_, peer)| !peer.is_obsolete) {
             if rounds(peer).any(|round| expendable.contains(&round)) {
                 expendable = &expendable - &self.needed_rounds(peer_number, peer);

@@ -280,10 +280,12 @@ impl State {
         import: Option<u64>,
     ) -> Result<(), CommandOutcome> {
         let name = &volume.name;
-        // While a transfer fills a volume, only that transfer may take the volume out.
-        let is_filled_by_other_transfer = volume.import != import;
-        // A move between nodes also fills a volume in the trash. `new` is the number of that
+        // `volume.import` is the ID of the transfer that is filling the volume, or `None` for a
+        // removed volume. The caller must pass the same, so that nobody else gets a half-filled
         // volume.
+        let is_filled_by_other_transfer = volume.import != import;
+        // A move between nodes also fills volumes in the trash. Each `part` of the move has the
+        // number of one such volume in `new`.
         let is_target_of_move = self
             .moving()
             .is_some_and(|moving| moving.volumes.iter().any(|part| part.new == number));
@@ -347,9 +349,11 @@ impl State {
     }
 
     /// Creates an empty volume on `node` for data that is about to arrive, from an import or a
-    /// backup. It is listed in the trash until it is complete and gets the name `name`, so services
-    /// never see partial data. `import` identifies the transfer. If the transfer is interrupted,
-    /// the volume is deleted like any other in the trash.
+    /// backup. `import` identifies that transfer.
+    ///
+    /// The volume is listed in the trash, so that services never see partial data. It replaces the
+    /// volume `name` only when it is complete. If the transfer is interrupted, it is deleted like
+    /// any other volume in the trash.
     ///
     /// # Errors
     /// The name is invalid, the node cannot take the volume, or there are too many projects or
@@ -383,7 +387,9 @@ impl State {
         self.ensure_project_exists(&project)?;
 
         let since_ms = self.stamp_ms;
-        // Mark the volume as having data already, because nothing uses it before the data arrives.
+        // `is_filled` says that a volume has data. It can be set now, because no service sees this
+        // volume before the data has arrived. It stays unset in a cluster whose release lacks the
+        // flag.
         let is_filled = self.filled_flag_if_supported();
         let volumes = self.volumes.get_or_insert_default();
         if volumes.by_name.len().max(volumes.trashed.len()) >= volumes_max {
@@ -417,7 +423,9 @@ impl State {
             Ok(volume) => volume,
             Err(refused) => return refused,
         };
-        // `deleted_ms` is the time at which the data is due for deletion, or `None` for never.
+        // Check whether the retention time is over. `deleted_ms` gives the time at which it ends,
+        // or `None` for never. The stored flag `is_expired`, set below, is what triggers the
+        // deletion.
         let has_expired =
             || volume.deleted_ms().is_some_and(|expiry_ms| self.stamp_ms >= expiry_ms);
         if !early && !has_expired() {
@@ -432,16 +440,18 @@ impl State {
             volume.is_expired = true;
         }
 
-        // When a node is lost and its volume is restored from a backup, the writes since that
-        // backup exist only in the old volume, and the status warns of this. A user who deletes the
-        // old volume accepts their loss, so end the warning.
+        // After a failover to a backup, the latest writes exist only in the old volume, and `disco
+        // status` warns of these "dropped writes". If a user deletes that old volume on purpose
+        // (`early`), end the warning about it.
         self.forget_dropped_writes(|_, dropped| early && dropped.volume == number);
         CommandOutcome::Done
     }
 
-    /// Removes the record of a volume or a repository after its node has deleted the data.
-    /// `number` may be either, because both share one sequence of numbers. Only records that are
-    /// marked for deletion are removed.
+    /// Removes the record of a volume or a backup repository after its node has deleted the data.
+    /// `number` may be either, because both share one sequence of numbers.
+    ///
+    /// The record must be marked for deletion: a repository with `is_obsolete`, a volume with
+    /// `is_expired`.
     fn volume_forget(&mut self, number: u64) -> CommandOutcome {
         let Some(volumes) = &mut self.volumes else { return CommandOutcome::Done };
         volumes.repositories.retain(|repository_number, repository| {
@@ -451,10 +461,12 @@ impl State {
             && let Some(volume) = volumes.trashed.remove(&number)
         {
             volumes.disks.remove(&number);
-            // In older releases, a volume's backups were deleted together with its data.
+            // Before the release `HISTORY`, a volume's backups were deleted together with its data.
             if !self.allows(kinds::HISTORY) {
                 self.delete_repositories_of(number);
             }
+            // With `import`, this was only the target of an unfinished transfer, so there is
+            // nothing to report.
             if volume.import.is_none() {
                 self.event("volume.deleted", &volume.name, "");
             }

@@ -134,13 +134,16 @@ impl State {
         volume: &str,
     ) -> bool {
         // If the service was removed, as by `disco down`, use the volume's record of the images
-        // that have written to it. Releases before `FEWER_INTERRUPTIONS` do not use that record.
+        // that have written to it. Until the cluster is upgraded to the release with this rule,
+        // answer no.
         let Some(service) = self.services.get(name) else {
             return self.allows(kinds::FEWER_INTERRUPTIONS)
                 && self.is_newest_writer(name, spec, volume);
         };
 
-        // If a failed backup has stopped the last update, the newest spec has never run.
+        // Find the spec that has run last. Normally that is the current one. But if the previous
+        // update was stopped because its backup failed, its spec never ran. Then take the spec of
+        // the last completed update.
         let was_stopped_by_backup =
             service.backups_before_update().required_backup_failure().is_some();
         let last_run_spec =
@@ -149,9 +152,8 @@ impl State {
             .is_some_and(|last| has_image(last, image) && last.writable_mounts().contains(volume))
     }
 
-    /// Decides whether the volume `name` is backed up before an update, given the backup `options`,
-    /// and whether the update depends on that backup. Returns `None` if the volume has no content
-    /// yet.
+    /// Decides whether the volume `name` is backed up before an update, given the backup `options`.
+    /// Returns `None` if the volume has no data yet (`is_filled`).
     fn plan_update_backup_of(
         &self,
         name: &str,
@@ -170,6 +172,9 @@ impl State {
 
         let configured_location =
             self.backup_location_with_options(&self.project_of_volume(name), options);
+        // Choose a location, with the volume's own node as the last resort. It needs a repository
+        // there, or room to create one. `plan_backup_to` then decides whether a failed backup stops
+        // the update.
         Some(match self.backup_location_or_own_node(configured_location, volume) {
             Some(location) if self.has_repository_for(volume, &location) => {
                 self.plan_backup_to(volume, &location)
@@ -180,12 +185,13 @@ impl State {
 
     /// Decides how far an update can rely on a backup of the volume to `location`, judging by the
     /// volume's earlier backups:
-    ///
-    /// - `Promised`: the backup should work, so the update stops if it fails.
-    /// - `OwnDisk`, `First`, `BestEffort`: the backup is tried, but the update goes ahead if it
-    ///   fails. It would go to the volume's own disk, is the volume's first, or follows a failed
-    ///   one.
     /// - `TooLarge`: the backup could take too long, so the update does not wait for it.
+    /// - `OwnDisk`: the backup would go to the volume's own disk.
+    /// - `First`: the volume has never been backed up.
+    /// - `BestEffort`: the previous backup has failed.
+    /// - `Promised`: the backup should work, so the update stops if it fails.
+    ///
+    /// In the three middle cases, the backup is tried, but the update goes ahead if it fails.
     fn plan_backup_to(
         &self,
         volume: &VolumeRecord,
@@ -205,10 +211,9 @@ impl State {
                 let is_full_transfer = target_repository.is_none_or(|it| it.newest.is_none());
                 is_full_transfer && backup.bytes > COPY_UNASKED_BYTES_MAX
             }
-            // Without an earlier backup the size is unknown. An automatic backup is still safe to
-            // wait for, because it gives up above that limit. But if a user's backup is already
-            // pending, the update would have to wait for that one, which has no limit and could
-            // take hours.
+            // Without an earlier backup, the size is unknown. An automatic backup gives up above
+            // the size limit, so it cannot take long. But a backup that a user has requested has no
+            // limit. If one is pending, the update would have to wait for it, perhaps for hours.
             None => target_repository.is_some_and(|it| it.is_due && !it.is_automatic),
         };
 

@@ -99,21 +99,25 @@ impl State {
         // Hash the current value of each secret that contains variables, to see afterwards which of
         // them an override has changed.
         let fingerprints_before = self.effective_fingerprints();
+        // A time stamp that is later than that of any earlier override.
         let override_ms = self.next_override_ms();
         let mut changed = BTreeSet::new();
         let mut new_overrides = BTreeSet::new();
         for (name, encrypted) in values {
             let key = SecretName::new(project.clone(), &name);
             let mut record = self.record_for_set_secret(&key, encrypted);
+            // True if a stored value contains a variable of this name, which this secret does not
+            // override yet.
             let begins_override = self.would_override(&key);
             if begins_override {
                 new_overrides.insert(name.clone());
-                // Save a state without the override, to which a rollback can return. This must
-                // happen before the time stamp below is set.
+                // A rollback ends an override by restoring the secret's previous value. Make sure
+                // that there is one, even for a new secret. This must happen before
+                // `override_set_ms` is set below.
                 self.make_override_reversible(&key, &mut record);
             }
-            // The time stamp makes the secret override any variable with its name. Set it even if
-            // no Compose file uses such a variable yet.
+            // Only a secret with `override_set_ms` overrides variables. Set it even if no Compose
+            // file uses the variable yet. The cluster's internal secrets never get it.
             if self.may_override_variables(&key) {
                 record.override_set_ms = Some(override_ms);
             }

@@ -111,9 +111,11 @@ impl State {
         self.drop_secrets_without_data();
     }
 
-    /// Returns the volumes for whose sake a `secret` of the removed `project` is kept. These are
-    /// the project's volumes and the others that its services used, including those that exist only
-    /// in the trash or in backups.
+    /// Returns the volumes that still need a `secret` of the removed `project`.
+    ///
+    /// A database can only be opened with the password that it was created with. So a project's
+    /// secrets are kept as long as its data exists, even if only in the trash or in backups. That
+    /// covers the project's own volumes, and any others that its services mounted.
     pub(crate) fn volumes_needing_retained_secret<'a>(
         &'a self,
         project: &ProjectName,

@@ -48,13 +48,12 @@ fn gets_new_values(service: &ServiceRecord, old_version: u64, changed: &BTreeSet
         && service.spec().secrets().any(|used| changed.contains(used))
 }
 
-/// Returns what to record as the cause (`UpdateOrigin`) of a service's update after a user has
-/// changed `secrets`. If the update fails, the cluster undoes the recorded cause, and so restores
-/// their previous values. With `None`, nothing is undone.
+/// Returns a note (`UpdateOrigin`) that tells the cluster to restore the previous values of
+/// `secrets` if a service's update fails. `None` means that nothing is to be restored.
 ///
-/// `are_own_secrets` says that they are stored in the service's own project. Otherwise they are
-/// stored in the project that calls `cluster.deploy()`, which passes them on to the app that it
-/// deploys from git. `is_preview` says that this app is a temporary copy for one git branch.
+/// `are_own_secrets` says that the secrets are stored in the service's own project. Otherwise the
+/// service's project is deployed from git, and inherits them from the project that configures that
+/// deploy. `is_preview` says that the service's project is a temporary copy for one git branch.
 fn origin_of_secret_update(
     secrets: BTreeSet<String>,
     are_own_secrets: bool,
@@ -192,6 +191,8 @@ impl State {
             .services_of(project)
             .map(|service| ServiceBeforeChange::new(service, owner))
             .collect();
+        // The last argument lets dependent services restart too, even while they initialize a new
+        // volume.
         self.replace_tasks_using_secrets(project, changed, InitializingDependents::Restart);
 
         // Automatic rollbacks are off until the whole cluster runs a release that has them.
@@ -209,7 +210,8 @@ impl State {
             // If this update fails, an earlier change that is still rolling out is undone too.
             let to_roll_back =
                 set_by_user.iter().cloned().chain(before.secrets_rolling_out).collect();
-            // `origin` says what to undo after a failure.
+            // Note on the service which secrets to restore if its update fails, and in which
+            // project.
             service.origin = origin_of_secret_update(to_roll_back, are_own_secrets, is_preview);
             service.rollback_reason = None;
         }

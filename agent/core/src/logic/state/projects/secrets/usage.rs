@@ -19,8 +19,8 @@ impl State {
     /// variable. For example, if `web` uses `postgres://app:${PASSWORD}@db`, the result maps
     /// `PASSWORD` to `web`. A use counts only if `is_relevant(variable, overriding_secret)`.
     ///
-    /// The services may belong to another project, because a project passes secrets on to those
-    /// that it deploys from git.
+    /// The services may belong to another project. For example, if `project` deploys `shop` from
+    /// git, `shop` can inherit `PASSWORD` from it.
     pub(crate) fn users_of_variables(
         &self,
         project: &ProjectName,
@@ -29,7 +29,9 @@ impl State {
         let mut users: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
 
         let mut cache_by_project = BTreeMap::new();
-        // In the example, `containing` is the secret with the URL, and `overriding` is `PASSWORD`.
+        // In the example, `containing` is the secret with the URL, and `using_project` is the
+        // project that stores it. `overriding` is `PASSWORD`, and counts only if `project` stores
+        // it.
         for (containing, variable) in self.variable_uses() {
             let using_project = &containing.project;
             let Some((overriding, record)) = self.override_of(using_project, variable) else {

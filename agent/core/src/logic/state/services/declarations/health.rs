@@ -1,6 +1,7 @@
 //! Records whether each service is healthy, and adds an event when that changes.
 //!
-//! `allows(kinds::X)` keeps a newer rule off until the whole cluster runs a release that has it.
+//! Events are part of the replicated state, which must be the same on all managers. So a new rule
+//! or wording is used only once the whole cluster runs a release that has it.
 
 use crate::logic::{
     kinds,
@@ -50,6 +51,9 @@ impl State {
 
     /// Returns the text for an event if a healthy service now lacks replicas, or if a degraded
     /// service has recovered. Returns `None` if its health is unchanged.
+    ///
+    /// `assessor` computes the status that `disco status` shows. It is `None` until the whole
+    /// cluster is upgraded, because older releases only counted replicas.
     fn health_change(
         &self,
         service: &ServiceRecord,
@@ -73,15 +77,13 @@ impl State {
             let is_stopped_by_user = service.manual_stop.is_some();
             !is_stopped_by_user && up + starting < desired
         } else {
-            // To recover, the service needs all its replicas. `assessor` also checks that it is
-            // ready, for example that its update is complete. Older releases lacked that check, so
-            // there is no assessor until the whole cluster is upgraded.
+            // To recover, the service needs all its replicas, and its status must be "ready".
             up >= desired && assessor.is_none_or(|assessor| assessor.is_ready(service))
         };
         if !has_changed {
             return None;
         }
-        // Events are part of the state, so the old wording stays until an upgrade is finished.
+        // `reworded` picks the old wording until the cluster's upgrade is finished.
         let old_wording = format!("{up} of {desired} run");
         Some(self.reworded(format!("{up} of {desired} replicas run"), old_wording))
     }

@@ -207,10 +207,12 @@ impl State {
         // stay on that machine.
         self.note_new_ties(name, &spec);
         let backups = self.request_backups_before_update(name, &spec);
-        // This also restarts all services whose option `restart.with` names this one.
+        // This also restarts all services whose option `restart.with` names this one. The last
+        // argument allows that even while such a service is initializing a new volume.
         let version =
             self.add_version(name, spec, VersionCause::Change, InitializingDependents::Restart);
-        // Tasks that the change does not affect keep running, and already have the new version.
+        // `add_version` has given the new version number to the tasks that can keep running. If no
+        // task has that number, all of them will be replaced.
         let replaces_all_tasks = self.tasks_of(name).all(|task| task.version != version);
         if let Some(service) = self.services.get_mut(name) {
             service.update_backups = backups;
@@ -247,11 +249,12 @@ impl State {
             rollout: Rollout::InProgress,
             update_backups: backups,
             migration,
-            // The node on which the service first runs, and to which it returns after a failover.
-            // If the cluster has only one node, record it now. Otherwise it is recorded later.
+            // The list of "home" nodes, to which the service returns after a failover. In a cluster
+            // with one node, it holds that node. Otherwise it is filled in once the service runs.
             first_nodes: self.first_homes(),
-            // If the service uses a machine's sockets or folders, it must stay on that machine.
-            // Services from older releases lack this flag, and only prefer that machine.
+            // Every new service gets this flag, once the cluster supports it. It makes the use of a
+            // machine's sockets or folders a hard constraint. For older services, that is only a
+            // preference.
             has_strict_constraints: self.allows(kinds::TIES).then_some(true),
             // The rest begins empty.
             healthy: false,
@@ -297,8 +300,8 @@ impl State {
         }
     }
 
-    /// Returns the spec `next` in a form for comparing it with the current spec of the service
-    /// `name`.
+    /// Returns the new spec `next` of the service `name`, without a change of host name that is
+    /// only a side effect of scaling. Callers compare the result with the current spec.
     ///
     /// Suppose that the Compose service `shop-web` is scaled from one replica to two. With one, its
     /// containers' host name defaults to `web`; with several, there is no default. That difference
@@ -319,7 +322,8 @@ impl State {
 
         let mut comparable = Cow::Borrowed(next);
         // Copy the host name if the service goes from one replica to several or back, and the user
-        // has set a host name neither before nor after.
+        // has set a host name neither before nor after. `FEWER_INTERRUPTIONS` is the release that
+        // added this rule.
         if let Some(current) = self.services.get(name).map(ServiceRecord::spec)
             && self.allows(kinds::FEWER_INTERRUPTIONS)
             && next.is_from_compose()
@@ -432,11 +436,14 @@ impl State {
         new_spec: &ServiceSpec,
         new_version: u64,
     ) {
-        // An update gives failed tasks a fresh start, except those of cron jobs. Older releases did
-        // not.
+        // An update gives failed tasks a fresh start, except those of cron jobs. `CONDITIONS` is
+        // the release that added this rule.
         let is_cron_job = new_spec.schedule.is_some();
         let retries_failed_tasks = self.allows(kinds::CONDITIONS) && !is_cron_job;
 
+        // Two differences need no restart. One is a default host name that has changed through
+        // scaling. The other is a lease (a time limit on running while cut off from the cluster)
+        // that was added for a volume mirror which has not begun yet.
         let comparison = SpecComparison {
             new_spec,
             with_old_hostname: self.ignoring_default_hostname(name, new_spec),
@@ -445,6 +452,7 @@ impl State {
         let Some(service) = self.services.get(name) else { return };
 
         for task in self.tasks.values_mut().filter(|task| task.service == name && task.should_run) {
+            // `restart_version` is the last version that forces all older tasks to be replaced.
             let is_due_for_restart =
                 service.restart_version.is_some_and(|restart| task.version < restart);
             let Some(running_spec) = service.specs.get(&task.version) else { continue };
@@ -565,11 +573,11 @@ fn clear_failures_of_previous_update(service: &mut ServiceRecord, new_spec: &Ser
     service.rejection.take_if(|rejection| rejection.spec == codec::fingerprint_of(new_spec));
 }
 
-/// Clears what `service` has recorded for rolling back its previous update, when it gets a new
-/// version for this `cause`. The fields are:
-/// - `origin`: what began the update, such as a deploy, which is undone if the update fails.
-/// - `changed_data`: the volumes that a failed image may have changed, which block a rollback.
-/// - `update_backups`: the backups that were made before the update.
+/// Clears the records about the previous update of `service`, when it gets a new version for this
+/// `cause`. They serve to roll that update back:
+/// - `origin` names the deploy or secret change to undo if the update fails.
+/// - `changed_data` lists the volumes that a failed image may have changed.
+/// - `update_backups` lists the backups that were made before the update.
 fn clear_rollback_records(service: &mut ServiceRecord, cause: VersionCause) {
     if cause == VersionCause::Change {
         // A new spec starts afresh. The code that sets the spec replaces `update_backups`.
@@ -578,15 +586,17 @@ fn clear_rollback_records(service: &mut ServiceRecord, cause: VersionCause) {
         return;
     }
 
-    // The spec stays, and the tasks only restart.
+    // The spec stays, and the tasks only restart. If the previous update has ended, a failed
+    // restart must not undo the deploy behind it, so clear `origin`. Keep the backups unless that
+    // update has succeeded.
     match service.rollout {
         Rollout::Done => {
             service.origin = None;
             service.update_backups = None;
         }
         Rollout::Stopped(_) => service.origin = None,
-        // A restart in the middle of an update keeps `origin`, so that a failure still undoes the
-        // deploy. It does not continue an automatic rollback, though.
+        // The update is still running, so a failure must still undo its deploy: keep `origin`. But
+        // if the update is an automatic rollback, the restart does not count as part of it.
         Rollout::InProgress => {
             if service.origin == Some(UpdateOrigin::AutomaticRollback) {
                 service.origin = None;

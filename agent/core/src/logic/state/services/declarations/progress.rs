@@ -1,6 +1,7 @@
 //! Records the progress of a service's update (its *rollout*), and cleans up when it is complete.
 //!
-//! `allows(kinds::X)` keeps a newer rule off until the whole cluster runs a release that has it.
+//! All managers must compute the same state. So `allows(kinds::X)` keeps a newer rule off until the
+//! whole cluster runs the release that added it. X is only a label for that release.
 
 use super::no_service;
 use crate::logic::{
@@ -80,7 +81,7 @@ impl State {
     /// Adds the events for the completed update of the service `name`, and clears the records that
     /// were needed only while it could still fail. `version_name` is a text like `version 3`.
     fn handle_completed_update(&mut self, name: &str, version_name: &str, is_rollback: bool) {
-        // Events are part of the state, so the old wording stays until an upgrade is finished.
+        // `reworded` picks the old wording until the cluster's upgrade is finished.
         let wording = format!("the update to {version_name} is complete");
         let old_wording = format!("{version_name} runs");
         self.event("service.updated", name, &self.reworded(wording, old_wording));
@@ -90,8 +91,9 @@ impl State {
             self.deploy_event("service.deployed", name, version_name);
         }
 
-        // The new tasks may have migrated a database. Record the time, so that if a failover
-        // restores a backup from before it, the service is restarted and migrates the data again.
+        // Record the time of the update, because the new tasks may have migrated a database. A
+        // failover may later restore an older backup. The service must then restart to migrate the
+        // data again.
         self.note_completed_update(name);
         self.clear_records_of_completed_update(name);
         // If the update has moved the service to another node, that may become its preferred node.
@@ -101,7 +103,8 @@ impl State {
         if self.allows(kinds::CONDITIONS) {
             // Recompute whether this one service is healthy.
             self.update_health_of(Some(name));
-            // A git commit whose deployment had failed may now have succeeded after all.
+            // If a git commit was marked as failed, and all its services are ready now, mark it as
+            // deployed.
             self.note_late_success(name);
         }
     }

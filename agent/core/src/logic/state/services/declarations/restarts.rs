@@ -37,12 +37,14 @@ impl State {
         if !has_outdated_task {
             return;
         }
+        // The dependents keep their specs, so for them this is a restart. A failover is passed on
+        // as such, because it must not restart jobs further down the chain.
         let dependent_cause = match cause {
             VersionCause::Failover => VersionCause::Failover,
             _ => VersionCause::Restart,
         };
-        // Only a new change by the user may interrupt an initialization. An automatic rollback or
-        // the retry of a failed version may not.
+        // If this version is an automatic rollback or the retry of a failed version, override
+        // `initializing`. Only a new change by the user may interrupt an initialization.
         let policy = if self.undoes_or_repeats_failed_version(name) {
             InitializingDependents::LeaveRunning
         } else {
@@ -55,7 +57,10 @@ impl State {
     }
 
     /// Returns the services that must restart because the service `name` got a new version for this
-    /// `cause`. `initializing` says whether to include those that are initializing a new volume.
+    /// `cause`.
+    ///
+    /// A database initializes a new volume at its first start, and a restart during that time can
+    /// damage the volume. `initializing` says whether to include such services anyway.
     fn dependents_to_restart(
         &self,
         name: &str,
@@ -67,7 +72,8 @@ impl State {
             if !self.asks_to_restart_with(other, name) {
                 continue;
             }
-            // A failover restarts only servers, and no jobs.
+            // A failover restarts only long-running services. Restarting a job would repeat its
+            // work.
             if cause == VersionCause::Failover && !self.is_running_server(other) {
                 continue;
             }

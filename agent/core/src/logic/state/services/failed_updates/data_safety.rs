@@ -1,8 +1,7 @@
 //! Keeps a rollback from running an old image on data that a newer image has changed.
 //!
-//! Such a service is left out of the rollback, and its field `changed_data` is set until a user
-//! chooses how to go on. A service that is still initializing a new volume is left out too. See
-//! `volumes/image_history.rs` and `volumes/first_starts.rs` for how both are detected.
+//! The rollback skips such a service, and its field `changed_data` is set until a user chooses how
+//! to go on. It also skips a service that is still initializing a new volume.
 
 use crate::logic::{
     kinds,
@@ -137,13 +136,14 @@ impl State {
             if volumes.is_empty() {
                 continue;
             }
+            // The service exists, so it stays on its new image.
             if self.services.contains_key(name) {
                 conflicts.with_changed_data.insert(name.clone(), volumes);
                 continue;
             }
-            // The failed version has removed this service, and other services have changed its
-            // volumes since, as after a rename. Do not roll those services back, and do not
-            // recreate the removed one.
+            // The deploy that is being rolled back has removed this service, for example by
+            // renaming it. The services that mount its volumes now stay on their new images. The
+            // removed service goes into `left_out`, so that the rollback does not recreate it.
             let users = volumes.iter().flat_map(|volume| self.users_of_volume(volume));
             for user in users.filter(|user| project.owns(user)) {
                 conflicts.with_changed_data.insert(user.to_owned(), volumes.clone());
@@ -158,9 +158,9 @@ impl State {
     /// update has moved the data, where `old_spec` would not find it.
     fn volumes_unsafe_for_old_spec(&self, name: &str, old_spec: &ServiceSpec) -> Vec<String> {
         let mut volumes = self.changed_volumes(name, old_spec);
-        // `last_completed` is the service's previous working version. An update that moves files
-        // from the container into new volumes erases it to prevent a rollback. So if it is missing,
-        // assume such a move.
+        // An update can move a container's files into a new volume, which `old_spec` does not
+        // mount. The only trace of such a move is that it clears `last_completed`, the previous
+        // working version. So if that field is empty, treat every new volume as unsafe.
         if let Some(service) = self.services.get(name)
             && service.last_completed.is_none()
         {
@@ -191,18 +191,22 @@ impl State {
         }
     }
 
-    /// Continues the blocked rollback of the service `name`, after `restored_volume` was restored
-    /// from a backup. If no volume has changes by the failed image any more, rolls the service
-    /// back. If only other volumes have, keeps the service from starting until those are restored
-    /// too.
+    /// Continues the blocked rollback of the service `name`, after a user has restored
+    /// `restored_volume` from a backup. The rollback was blocked because the image of a failed
+    /// update may have changed the service's volumes.
+    ///
+    /// If no changed volume is left, this rolls the service back. If some remain to be restored, it
+    /// keeps the service from starting until then.
     fn continue_rollback_after_restore(&mut self, name: &str, restored_volume: &str) {
         let service = &self.services[name];
         let old_spec = service.rollback_target().map(|version| &service.specs[&version]);
-        // This is `None` if there is no spec to roll back to. The recorded list then stays as it
-        // is.
+        // Without a spec to roll back to, this is `None`. The service is then held back below, and
+        // its list of changed volumes stays as it is.
         let still_changed = old_spec.map(|old_spec| self.changed_volumes(name, old_spec));
         if let Some(volumes) = &still_changed {
             if volumes.is_empty() {
+                // The last argument lets dependent services restart even while they initialize a
+                // volume.
                 self.service_rollback(name, InitializingDependents::Restart);
                 return;
             }
@@ -212,7 +216,7 @@ impl State {
             }
         }
 
-        // The new image must not start while the other volumes are restored, because it would
+        // The failed image must not start while the other volumes are restored, because it would
         // change the restored data again.
         if let Some(changed) =
             self.services.get_mut(name).and_then(|service| service.changed_data.as_mut())

@@ -155,16 +155,19 @@ impl State {
     ) -> Option<&'a [String]> {
         let (owner, secrets) = match origin {
             UpdateOrigin::Secrets(secrets) => (project.clone(), secrets),
-            // The secrets of a project that is deployed from git belong to the first project.
+            // The project is deployed from git, and has inherited these secrets from the cluster's
+            // default project, `FIRST`, which configures that deploy.
             UpdateOrigin::DeploySecrets(secrets) => (ProjectName::FIRST, secrets),
             _ => return None,
         };
-        // In such a project, any failure rolls the secrets back, as it would roll back a commit.
+        // Inherited secrets are rolled back after any failure, as a failed git commit is. A
+        // project's own secrets are rolled back only on request.
         let is_from_git = owner != *project;
         if !is_requested && !is_from_git {
             return None;
         }
-        // Keep secrets with which a service is still initializing a new volume.
+        // A service may still be initializing a new volume with these secrets, as a database does
+        // with its password. Do not change them meanwhile.
         if self.first_start_uses(&owner, secrets) {
             return None;
         }
@@ -439,15 +442,17 @@ impl State {
     pub(super) fn forget_failure(&mut self, name: &str) {
         let project = ProjectName::from_full_name(name);
         let Some(script) = self.script_of(&project) else { return };
-        // After an automatic rollback, it is the old version that has completed, so the failure
-        // stands.
+        // `script` is the project's record. Its field `failed` is set after an automatic rollback.
+        // The update that has now completed is then the rollback itself, and the new version has
+        // still failed.
         let was_rolled_back = script.failed.is_some();
         if was_rolled_back {
             return;
         }
 
-        // Remove the failure note from the project's current version once all its services work.
-        // The note stays if a hook in the user's script has rejected the version.
+        // There was no rollback, so the version that was marked as failed is still deployed. Remove
+        // that mark once all its services work, unless a hook in the user's script has rejected the
+        // version.
         if let Some(deployed) = script.deployed()
             && deployed.failure.is_some()
             && let Some(number) = deployed.number
@@ -510,17 +515,18 @@ fn update_failure_records(
         }
         return;
     };
-    // If this service has caused the rollback, and the rollback has changed its spec (which raises
-    // the service's own `version` counter), keep the evidence of its failure.
+    // Keep the evidence of the failure if this service has caused the rollback, and was itself
+    // rolled back. `service.version` counts changes to this service's spec, and is unrelated to the
+    // project's version numbers.
     if let Some(before) = before
         && failed.service == service.name
         && before.version != service.version
     {
         service.rollback_reason = Some(failed.reason.clone());
-        // The task of the failed `update.before` command, whose log the user may want to read.
+        // The task of a failed migration command, whose log the user may want to read.
         service.failed_migration = before.failed_migration;
-        // Uploaded files that were not copied into a volume. Their absence may have caused the
-        // failure.
+        // `held_files` is the earlier value of `withheld_files`: uploaded files that were not
+        // copied into a volume. Their absence may have caused the failure.
         service.withheld_files = before.held_files.clone();
     }
 }

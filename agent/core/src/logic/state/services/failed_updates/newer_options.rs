@@ -25,13 +25,16 @@ impl State {
             Some(version) => version.kind,
             None => Some(self.kinds_allowed()),
         };
-        // The constants in `kinds` are such numbers. Their names are only labels for releases, and
-        // need not describe the options below.
+        // `predates(kinds::X)` is true if the deploy is older than the release X. Each release is
+        // named after one of its features, which need not be the option that is cleared here.
         let predates = |format: u32| log_format < Some(format);
 
+        // The first two options are also cleared while the cluster itself does not support them
+        // yet.
         let is_from_oldest_release = log_format.is_none();
         if is_from_oldest_release || !self.allows(kinds::FAILED_UPDATES) {
-            // This records an explicit `order: "start-first"` for a service with volumes.
+            // An explicit `order: "start-first"` for a service with volumes, whose old and new
+            // tasks then share the data.
             spec.update.shares_data = None;
             // This records an explicit option `rollback`.
             spec.update.written_rollback = None;

@@ -54,19 +54,20 @@ impl State {
         // them.
         let scope = self.script_of(project)?.rollback_scope.as_ref();
         let is_in_scope = |name: &String| scope.is_none_or(|services| services.contains_key(name));
-        // The rollback is incomplete if a service waits for the user's choice, or if a service that
-        // it covers still differs from the restored version.
+        // The rollback is incomplete if a service waits for the user's choice. It is also
+        // incomplete if it covers a service whose spec still differs from the old version's
+        // (`not_restored`).
         let has_skipped_services =
             self.services_of(project).any(|service| service.changed_data.is_some())
                 || self.not_restored(project).iter().any(is_in_scope);
         Some(Problem::VersionFailed {
             project: project.to_string(),
             version: failed.number,
-            // The version that runs now.
+            // The version that the rollback has restored, and that runs now.
             in_force: restored_number,
             why: format!("service {}: {}", failed.service, failed.reason),
-            // Only after a complete rollback does the message advise keeping the old version.
-            // Otherwise, following that advice would change or remove the skipped services.
+            // If this is true, the message offers a command that accepts the rollback. After an
+            // incomplete rollback, that command would change or remove the skipped services.
             is_whole: !has_skipped_services,
         })
     }

@@ -171,18 +171,21 @@ impl State {
             for (node, measured) in &copies {
                 let name = &self.nodes[node].name;
                 match measured {
+                    // This copy is not measured, but another one is, so the comparison has begun.
                     None if is_any_measured => notes.push(format!(
                         "{path} on {name} is not compared with its original yet: if this persists \
                          and the copy is complete, run `disco volume accept {path}`"
                     )),
+                    // No copy is measured yet, so it is not known which one is the original.
                     None if copies.len() > 1 => {
                         notes.push(format!("{path} on {name} is not compared with its copies yet"));
                     }
-                    // If a task mounts the differing copy, that is reported as a problem instead.
+                    // The copy does not match its original. If a task mounts it, that is reported
+                    // as a problem instead of a note.
                     Some(measured)
                         if !measured.is_complete() && self.readers_on(*node, path).is_empty() =>
                     {
-                        // The original is the copy that has the size which this one should have.
+                        // `needed` is the size of the original. Use it to find the original's node.
                         let is_original = |copy: &Option<FolderCopy>| {
                             copy.is_some_and(|copy| copy.size == measured.needed)
                         };
@@ -198,6 +201,7 @@ impl State {
                              {path}`, or set `place.on_each_node` if they are meant to differ"
                         ));
                     }
+                    // Tasks were using this copy, and its node is now offline.
                     Some(measured)
                         if measured.was_used && copies.len() > 1 && !self.is_present(*node) =>
                     {

@@ -1,8 +1,9 @@
 //! Keeps services on the nodes that have the files of their bind mounts. Like Docker, a node
 //! creates a missing folder, so on the wrong node a service would see its files as deleted.
 //!
-//! A `PlacementConstraint`, or *tie*, limits a service to certain nodes. It is a hard constraint if
-//! it `is_required`, and otherwise a preference.
+//! A `PlacementConstraint`, or *tie*, limits a service to certain nodes. Unless it `is_required`,
+//! it is only a preference. Nodes send a *report* on each mounted path, which says whether it has
+//! files.
 
 use super::PathLookup;
 use crate::logic::{
@@ -32,7 +33,8 @@ use std::collections::BTreeSet;
 /// one of its bind mounts overlaps that folder. For example, a service that mounts `/srv` prevents
 /// moving `/srv/db`.
 fn has_mount_blocking_move(spec: &ServiceSpec, path: &str) -> bool {
-    // A service that keeps its own data in exactly this folder is moved along with it.
+    // `stateful_mounts` are the volumes and folders in which the service keeps its data. If `path`
+    // is one of them, the service moves together with it.
     let moves_with_folder = spec.stateful_mounts().any(|data| data == path);
 
     // These are the bind mounts of ordinary files, as opposed to sockets and system paths.
@@ -46,8 +48,9 @@ fn has_mount_blocking_move(spec: &ServiceSpec, path: &str) -> bool {
         if !moves_with_folder {
             return true;
         }
-        // A writable inner or outer folder would need a move of its own. But a folder can be moved
-        // only to an empty destination, and the first move would already have put files there.
+        // Suppose that `/srv/db` moves, and the service also writes to `/srv`. Then `/srv` would
+        // have to move too. That is impossible: a move needs an empty destination, and `/srv` on
+        // the new node would already contain `db`.
         if is_writable && mount_path != path {
             return true;
         }
@@ -62,11 +65,14 @@ fn preference_for(path: &str, nodes: Vec<NodeId>) -> PlacementConstraint {
 }
 
 impl State {
-    /// Whether `name`, a volume's name or the path of a writable bind mount, is a path of which
-    /// every node has its own version. Such a path does not keep a service on one node. If the
-    /// service moves, the record of which node has the data simply changes to the new node.
+    /// Whether `name` is a host path for which any node's own files will do, like `/etc/hosts` or a
+    /// cache folder. A service that mounts such a path is free to move, and no files are copied.
+    ///
+    /// `name` can also be the name of a volume, for which the answer is always false.
     pub(crate) fn is_on_each_node(&self, name: &str) -> bool {
         let is_bind_mount = name.starts_with('/');
+        // `TIES` is the release that added this rule. It is off until the whole cluster runs that
+        // release.
         if !is_bind_mount || !self.allows(kinds::TIES) {
             return false;
         }
@@ -80,8 +86,8 @@ impl State {
         if !is_declared {
             return false;
         }
-        // Every service that writes to the path must declare it too, or it could lose sight of its
-        // data.
+        // All services that keep data in the path must have that option. Otherwise one that relies
+        // on its files could be moved to a node without them.
         let mut writers = specs().filter(|spec| spec.stateful_mounts().any(|used| used == name));
         writers.all(|spec| spec.is_on_each_node(name))
     }
@@ -139,6 +145,8 @@ impl State {
                 ));
             }
 
+            // Users copy read-only folders between nodes by hand, so a copy may be unfinished.
+            // Prefer the nodes whose copy matches the original.
             if let Some(nodes) = &with_files {
                 ties.extend(self.tie_to_complete_copies(path, nodes));
             }
@@ -179,9 +187,8 @@ impl State {
     /// must run on n1 too, so that both see the same files. One that only reads there merely
     /// prefers n1.
     ///
-    /// `with_files` lists the nodes that may have files at `path`, and another constraint limits
-    /// the service to them. It is `None` if there is no such constraint. `report_of` returns a
-    /// node's last report on a path.
+    /// `with_files` lists the nodes that may have files at `path`. The caller already restricts the
+    /// service to them. `None` means that there is no such restriction.
     fn tie_to_writers(
         &self,
         service: &str,
@@ -193,8 +200,9 @@ impl State {
         // `reason` says why these nodes were chosen, and becomes the constraint's `kind`.
         let (reason, nodes) = self.nodes_for_writers(spec, path, with_files, report_of);
         if is_writable {
-            // `has_firm_ties` is false for a service that an older Disco release has created. It
-            // only gets a preference, so that the upgrade does not take away its failover.
+            // For a service that an older Disco release has created, `has_firm_ties` is false. It
+            // gets only a preference, because it could fail over to any node before the upgrade,
+            // and still may.
             let is_required = self.has_firm_ties(service);
             return Some(PlacementConstraint {
                 kind: reason,
@@ -231,8 +239,9 @@ impl State {
             return Some(with_files);
         }
 
-        // No node reports files. But a node that has not reported may have some, and so may an
-        // offline node, if the service wrote there after the last report.
+        // No node reports files. The nodes on which the service ran last may have some
+        // nevertheless. Such a node may not have reported yet. Or it is offline, and the service
+        // may have written there after its last report.
         let has_no_report = |node: &NodeId| report_of(*node, path).is_none();
         let is_offline = |node: &NodeId| !self.is_present(*node);
         let last_nodes = self.last_nodes(service);
@@ -252,6 +261,8 @@ impl State {
         if is_writable {
             return None;
         }
+        // If only some nodes have reported, the folder may be on one of the rest, so wait for
+        // those.
         self.nodes_that_may_have_unreported_folder(path, report_of)
     }
 
@@ -276,8 +287,9 @@ impl State {
         if unreported_count == 0 || unreported_count == self.nodes.len() {
             return None;
         }
-        // Keep only the offline nodes. An online ("present") one will soon report whether it has
-        // the files, and this decision is then made again.
+        // Leave out the online nodes (`is_present`), so that the service does not start there on a
+        // guess. They will report soon, and this decision is then made again. If some unreported
+        // nodes are online and others offline, the result is the offline ones.
         Some(unreported().filter(|node| !self.is_present(*node)).collect())
     }
 
@@ -323,8 +335,8 @@ impl State {
         if !written.is_empty() {
             return (ConstraintKind::WrittenFolder, written);
         }
-        // The folder has files that no task wrote. The caller already limits the service to the
-        // nodes that have them, so exclude no node here.
+        // No task has written to the folder, but some nodes have files in it, for example from the
+        // user. The caller already limits the service to those nodes, so exclude none here.
         if with_files.is_some() {
             return (ConstraintKind::NewFolder, nodes().collect());
         }
@@ -404,9 +416,10 @@ impl State {
                 return commands.iter().any(|part| self.may_resume_with_folder(part));
             }
             Command::ServiceRestart(name) => ProjectName::from_full_name(name),
-            // These deploy or roll back the cluster's default project.
+            // These deploy (`ModulesPut`) or roll back the cluster's default project.
             Command::ModulesPut(_) | Command::ModulesRollback => ProjectName::FIRST,
-            // These start services, deploy a project, or roll it back.
+            // The first two changes start services, and the next two deploy the project. The last
+            // three roll it back.
             Command::Project {
                 project,
                 change:
@@ -420,8 +433,9 @@ impl State {
             } => project.clone(),
             _ => return false,
         };
-        // Look for a bind mount of ordinary files. Skip those that are tracked like a volume,
-        // because their node is on record and does not depend on the nodes' reports.
+        // Look for a bind mount of ordinary files, as opposed to a socket or system path. Skip a
+        // path that has a volume record. The record says which node has the files, so no reports
+        // are needed.
         let has_folder = |spec: &ServiceSpec| {
             spec.constraining_paths(PathKind::Data).any(|(path, _)| !self.is_volume_of(spec, path))
         };

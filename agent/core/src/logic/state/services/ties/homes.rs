@@ -1,9 +1,8 @@
-//! Tracks each service's *home*, the node on which it first ran. A failover or a drain does not
-//! change the home, so the service can return there and keep the IP address by which others know
-//! it.
+//! Tracks each service's *home*, the node on which it first ran, in its field `first_nodes`. A
+//! failover or a drain does not change the home, so the service can return there and keep the IP
+//! address by which others know it.
 //!
-//! Older releases recorded no homes. `allows(kinds::TIES)` is true once the whole cluster has been
-//! upgraded to a release that does.
+//! `TIES` names the release that added homes. `allows(kinds::TIES)` is true once all nodes run it.
 
 use crate::logic::{
     kinds,
@@ -41,8 +40,10 @@ impl State {
     }
 
     /// Returns the service's home nodes, except for those that are leaving the cluster or lack the
-    /// service's labels. A service has several homes only if its replicas had spread over several
-    /// nodes before homes were recorded.
+    /// service's labels.
+    ///
+    /// There is normally one. But a service from before homes were recorded got all the nodes on
+    /// which its replicas were running.
     pub(crate) fn homes(&self, service: &str, spec: &ServiceSpec) -> Vec<NodeId> {
         let recorded =
             self.declared_service(service).and_then(|service| service.first_nodes.clone());
@@ -93,8 +94,9 @@ impl State {
             return None;
         }
 
-        // A service that stores data prefers a node with data of its stack, the services connected
-        // to it. Otherwise the stack would need two nodes, and stop if either fails.
+        // `stack_of` returns this service and those connected to it by a network or a dependency. A
+        // service with data prefers a node that already has data of that group. Otherwise the group
+        // would depend on two nodes, and stop if either fails.
         let has_data = self.keeps_data_on_node(spec);
         let related_specs = if has_data { self.stack_of(service) } else { vec![spec] };
         let mut volumes = related_specs.iter().flat_map(|spec| volumes_and_written_folders(spec));
@@ -106,6 +108,8 @@ impl State {
         if !has_one_task && !has_data {
             return None;
         }
+        // Compose assumes one machine. If these services publish a port, or use the host's sockets
+        // or network, prefer the oldest suitable node as that machine.
         self.node_for_single_machine(spec, &related_specs)
     }
 

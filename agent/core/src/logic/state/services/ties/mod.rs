@@ -92,13 +92,15 @@ impl State {
         ties.extend(spec.cdi_devices().filter_map(|device| self.device_tie(device, report_of)));
 
         let named = self.named_nodes(spec);
-        // `place.node` applies only if the named node also has the service's data.
+        // `named` has the nodes that match the name in `place.node`. Obey that option only if such
+        // a node also has the service's data.
         if let Some(name) = spec.named_node()
             && named.iter().any(|node| has_all_data(*node, &ties))
         {
             ties.push(self.named_node_tie(service, spec, name, named));
         } else {
-            // Keep the service on the machine whose sockets or network it uses.
+            // No choice by the user applies, so keep the service on the machine whose sockets or
+            // network it uses.
             ties.extend(self.host_ties(service, spec, &named, report_of));
         }
         ties
@@ -111,7 +113,8 @@ impl State {
         declared_spec.replicas == Replicas::EveryNode
     }
 
-    /// Returns the tie to the `nodes` that match `name`, the service's option `place.node`.
+    /// Returns the constraint that places a service on the node that the user has named in its
+    /// option `place.node`. `name` is the option's value, and `nodes` are the nodes that match it.
     fn named_node_tie(
         &self,
         service: &str,
@@ -120,7 +123,8 @@ impl State {
         nodes: Vec<NodeId>,
     ) -> PlacementConstraint {
         // In a Compose file, this option is written `node.hostname`, which older Disco releases
-        // ignored. For a service that they have created, it is only a preference.
+        // ignored. So for a Compose service that such a release has created, it is only a
+        // preference. `has_firm_ties` is false for the services from those releases.
         let is_from_older_release = !self.has_firm_ties(service);
         let is_only_preference = is_from_older_release && spec.is_from_compose();
         PlacementConstraint {
@@ -166,8 +170,8 @@ impl State {
     /// host network, or Docker's `host-gateway` address. Another machine would offer other programs
     /// and another address, so the service stays on its home node, where it first ran.
     ///
-    /// `named_nodes` are the nodes that the user has named in the option `place.node`. They are
-    /// allowed too, so that the service can follow its data there later. `report_of` says what a
+    /// `named_nodes` are the nodes in the option `place.node`. They are allowed besides the home,
+    /// so that the service can go there once the user has moved its data. `report_of` says what a
     /// node has at a path.
     fn host_ties(
         &self,
@@ -186,12 +190,14 @@ impl State {
             return Vec::new();
         }
 
-        // A service that has no home yet only gets preferences. So does one that an older Disco
-        // release has created (`has_firm_ties` is false), which must keep its failover.
+        // A service without a home gets only preferences. So does a service from an older Disco
+        // release (`has_firm_ties` is false), because it could fail over to any node before the
+        // upgrade.
         let homes = self.homes(service, spec);
         let is_required = self.has_firm_ties(service) && !homes.is_empty();
         let mut ties = Vec::new();
         for (kind, name) in host_uses {
+            // For a socket, `has_files` means that the socket exists on that node.
             let has_path = |node: &NodeId| report_of(*node, name).is_some_and(|it| it.has_files);
 
             // Every node emulates Docker's API. So Docker's socket is no constraint if the service

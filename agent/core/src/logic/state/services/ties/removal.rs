@@ -38,10 +38,13 @@ impl State {
     }
 
     /// Explains to a user that removing `node` would lose the files in the folder `path`, and what
-    /// to do about it. The text differs if other nodes have copies of the folder that do not all
-    /// match.
+    /// to do about it.
+    ///
+    /// If other nodes have copies that do not all match, the node has "the only full set of files".
+    /// The user can then sync the copies, or declare them good enough with `disco volume accept`.
     fn describe_sole_folder(&self, node: &NodeRecord, path: &str) -> RemovalObstacle {
         let holders = Vec::from_iter(self.copies_of_folder(path).into_keys());
+        // The copies differ if filtering for those that match the original removes any node.
         let copies_differ =
             holders.len() > 1 && self.nodes_with_complete_copy(path, &holders) != holders;
         let (what, remedy) = if copies_differ {
@@ -120,21 +123,22 @@ impl State {
     /// Whether the node `leaving` can be removed without losing its bind-mounted folder `path`,
     /// because the node `other` stays in the cluster and has an equally good copy.
     ///
-    /// Users copy such folders between nodes by hand. The cluster works out which node most likely
-    /// has the original, and calls a copy complete if it matches that original.
+    /// Users copy such folders between nodes by hand, so copies can be unfinished. One of them
+    /// counts as the original, and a copy is *complete* if it matches that one.
     fn can_replace_folder(&self, other: &NodeRecord, leaving: &NodeRecord, path: &str) -> bool {
         let has_files = self.content_at(other.id, path).is_some_and(|it| it.has_files);
         if other.id == leaving.id || !self.stays(other) || !has_files {
             return false;
         }
-        // A complete folder needs another complete copy.
+        // A complete copy can be replaced only by another complete one. `nodes_with_complete_copy`
+        // filters a list of nodes, so pass it a single node to test that node.
         let is_complete =
             |node: &NodeRecord| !self.nodes_with_complete_copy(path, &[node.id]).is_empty();
         if is_complete(leaving) {
             return is_complete(other);
         }
-        // The leaving copy differs from the original. It may hold the last copy of files that were
-        // deleted from the original by mistake. So require that the other copy is at least as
+        // The leaving copy differs from the original, and may be the better one: someone may have
+        // deleted files from the original by mistake. So require that the other copy is at least as
         // large, if both sizes are known.
         let measured_bytes =
             |node: &NodeRecord| Some(node.host.as_ref()?.sizes.get(path)?.size?.bytes);

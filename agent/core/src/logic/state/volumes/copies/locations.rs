@@ -136,6 +136,8 @@ impl State {
         let repository_count = |node: &NodeId| {
             self.repositories().filter(|(_, repository)| repository.node() == Some(*node)).count()
         };
+        // Find the repository that was chosen last. If a backup is pending (`is_due`), it is the
+        // one that is to receive it. Otherwise take the one that has changed most recently.
         let last_used = self
             .backups_elsewhere(volume)
             .filter(is_on_candidate)

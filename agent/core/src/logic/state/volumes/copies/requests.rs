@@ -101,14 +101,15 @@ impl State {
                 );
                 return Err(CommandOutcome::refused("invalid", reason));
             }
+            // The code `stale` means that the request does not fit the cluster's current state.
             let is_ready = self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node));
             if !is_ready {
                 return Err(CommandOutcome::refused("stale", format!("node {node} is not ready")));
             }
             RepositoryLocation::Node(node)
         } else {
-            // Use the project's bucket or folder, or else another node. Only as a last resort does
-            // the cluster choose the volume's own disk, which still protects against a bad update.
+            // Use the project's bucket or folder, or else another node. The last resort is the node
+            // that has the volume itself. A backup there still protects against a bad update.
             let configured_location = self.configured_backup_location(name);
             let Some(location) = self.backup_location_or_own_node(configured_location, volume)
             else {
@@ -119,7 +120,8 @@ impl State {
             location
         };
 
-        // The volume needs a repository there, and the cluster limits how many can be created.
+        // The number of repositories is limited. `has_repository_for` is true if the volume has one
+        // at this location, and also if the limit allows creating one.
         let exists_or_can_be_created = self.has_repository_for(volume, &location);
         if !exists_or_can_be_created {
             let repositories_max = self.capacity().repositories;
@@ -133,9 +135,12 @@ impl State {
     /// Requests a backup of the volume `name` because another volume of its group is being backed
     /// up. Does nothing if a user has already requested one, or if there is nowhere to store it.
     ///
-    /// `group_position` holds the number of the group's first volume, and this volume's index in
-    /// the order of backups. `round_ms` is set if the backup may be thinned out later. It is the
-    /// same for the whole group, so that the group's backups are kept or deleted together.
+    /// `group_position` is a pair: the number of the group's first volume, which identifies the
+    /// group, and this volume's index in the order of backups.
+    ///
+    /// Of a frequent schedule's backups, only some are kept in the long run. For such a backup,
+    /// `round_ms` is the time of the scheduled run. The whole group gets the same time, so that its
+    /// backups are kept or deleted together.
     fn request_backup_of_member(
         &mut self,
         name: &str,
@@ -207,9 +212,12 @@ impl State {
     /// Marks a backup of the volume as due in its repository at `location`, which is created if
     /// necessary. `is_automatic` is false if a user has asked for the backup.
     ///
-    /// `group_position` holds the number of the group's first volume, and this volume's index.
-    /// `round_ms` is the time of the scheduled run, if the schedule is more frequent than hourly.
-    /// Such backups are later thinned out to one per hour or day.
+    /// `group_position` is a pair: the number of the group's first volume, and this volume's index
+    /// in the group.
+    ///
+    /// A schedule that runs more often than hourly passes the time of its run as `round_ms`. That
+    /// allows the backup to be "thinned out": deleted early, so that only one per hour or day
+    /// remains.
     pub(super) fn mark_backup_due(
         &mut self,
         name: &str,
@@ -219,6 +227,8 @@ impl State {
         group_position: (u64, u32),
         round_ms: Option<u64>,
     ) {
+        // The backup must not be deleted early if, for example, a user or an update waits for it
+        // too.
         let may_be_thinned = round_ms.is_some() && self.may_thin_next_backup(volume.number);
         let now = self.stamp_ms;
         let existing = self.writable_repository(volume, &location);
@@ -257,18 +267,21 @@ impl State {
 
     /// Returns the record for a new, empty repository at `location`, for the volume with this
     /// `name` and the number `volume`.
+    ///
+    /// A repository has a name of its own, from which its password is derived. Usually that is the
+    /// volume's name.
     fn new_repository(&self, name: &str, volume: u64, location: RepositoryLocation) -> Repository {
         let repository_name = self.name_for_new_repository(name, volume);
 
-        // Repositories with the same name have the same password, which the user may have saved
-        // already.
+        // Repositories with the same name have the same password. If the user has confirmed saving
+        // the password of any of them, copy that flag.
         let is_password_saved = self
             .repositories()
             .filter(|(_, repository)| repository.name == repository_name)
             .find_map(|(_, repository)| repository.is_password_saved);
 
-        // The repository's name differs from the volume's for a bind mount or a renamed volume.
-        // Only then does `owner` store the volume's name.
+        // `owner` is the volume's name. It is stored only if it differs from the repository's name,
+        // as it does for a bind mount or a renamed volume.
         let owner = if repository_name == name { None } else { Some(name.to_owned()) };
         Repository {
             is_password_saved,
@@ -292,6 +305,7 @@ impl State {
         if let Some((number, _)) = self.current_backup(volume)
             && let Some(current) = self.repository(number)
         {
+            // A rename keeps the repository's name, and stores the volume's new name in `owner`.
             let was_volume_renamed = current.owner.is_some();
             if was_volume_renamed {
                 return current.name.clone();

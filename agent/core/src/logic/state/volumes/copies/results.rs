@@ -145,7 +145,8 @@ impl State {
         let Some((name, volume)) = self.volume_by_number(damaged.volume) else { return };
         let (name, volume) = (name.to_owned(), volume.clone());
 
-        // Repeat the original request, unless the cluster has reached its limit of repositories.
+        // Repeat the original request, including its place in the order of related volumes'
+        // backups. `has_repository_for` checks that the cluster's limit allows another repository.
         let Repository { location, is_automatic, group_position, .. } = damaged;
         let can_get_repository = self.has_repository_for(&volume, &location);
         if can_get_repository {
@@ -213,14 +214,17 @@ impl State {
             return;
         }
 
-        // Prune the partial data of the failed backup. With `None`, no snapshot is deleted. A
-        // damaged repository is never modified.
+        // Ask restic to prune the partial data of the failed backup, but not in a damaged
+        // repository. The second argument would name the newest snapshot to delete, and there is
+        // none.
         let is_damaged = repository.damaged_ms.is_some();
         if supports_pruning && !is_damaged {
             ask_for_pruning(repository, None);
         }
 
-        // No node watches the free space of a backup folder, so delete its old backups here.
+        // A repository is stored by a node, in a bucket, or in a folder that the user has chosen.
+        // Nodes watch the space of their own storage, but not that of such a folder. So delete old
+        // backups from the folder now.
         if repository.is_in_folder() {
             let location = repository.location.clone();
             self.delete_backups_for_room(&location);
@@ -239,10 +243,13 @@ fn add_newest_backup(repository: &mut Repository, backup: BackupRecord, now_ms: 
     move_newest_to_older_backups(repository);
 
     repository.newest = Some(backup);
-    // If a run (a "round") of a frequent schedule has requested the backup, keep that run's time.
+    // If a frequent schedule has requested this backup, keep the time of that run. It decides later
+    // which backups are thinned out.
     repository.newest_round_ms = repository.due_round_ms;
     repository.changed_ms = now_ms;
     repository.failures = 0;
+    // The newest backup now holds the volume's current data, not that of a volume that was
+    // replaced.
     repository.replaced_volume = None;
     repository.problem.clear();
 }
@@ -260,15 +267,17 @@ fn move_newest_to_older_backups(repository: &mut Repository) {
 
 /// Records whether the new `backup` could read the repository's data back.
 ///
-/// To detect damage, each backup reads a slice of the stored data, so that all data is read once
-/// per `verify_period_ms`. Some backups are also read back in full.
+/// To detect damage, each backup job also reads back a slice of the stored data. The slices follow
+/// a timetable that covers all data once per `verify_period_ms`. Some jobs read the whole backup.
 fn record_verification(repository: &mut Repository, backup: &BackupRecord, verify_period_ms: u64) {
     let details = backup.details.unwrap_or_default();
+    // `is_unverified` is set if the job tried to read data back, and failed.
     let has_read_failed = details.is_unverified.is_some();
     if has_read_failed {
         record_failed_read(repository, backup.at_ms);
         return;
     }
+    // The job has read all slices that the timetable lists up to this time.
     if let Some(until_ms) = details.read_until_ms {
         record_read_slice(repository, until_ms, verify_period_ms);
     }
@@ -292,15 +301,17 @@ fn record_failed_read(repository: &mut Repository, at_ms: u64) {
     repository.read_until_ms = Some(at_ms);
 }
 
-/// Records that all slices of the stored data that were due by `until_ms` have been read back.
+/// Records progress in verifying a repository. Its data is read back in slices, on a timetable that
+/// covers everything once per `verify_period_ms`. All slices up to the time `until_ms` have been
+/// read.
 ///
-/// With a period of a week, a seventh of the data is due each day. So after a week without a
-/// failure, all backups from before that week are verified.
+/// So with a period of a week and no failure, all backups older than a week count as verified.
 fn record_read_slice(repository: &mut Repository, until_ms: u64, verify_period_ms: u64) {
     repository.read_until_ms = Some(until_ms);
     let period_start_ms = until_ms.saturating_sub(verify_period_ms);
+    // `unverified_ms` holds the times of the first and the last failed read, if any.
     match repository.unverified_ms {
-        // No read has failed.
+        // No read has failed. Advance `verified_ms`, but only if some backup was verified before.
         None => repository.verified_ms = repository.verified_ms.map(|ms| ms.max(period_start_ms)),
         // A full period has passed since the last failure, so forget the failures.
         Some((_, last_failure_ms)) if period_start_ms >= last_failure_ms => {

@@ -289,14 +289,17 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Replaces a volume of a lost node with the volume `new`, which was restored from the
-    /// backup `source`. Also records the age of that backup, because all later writes are
-    /// missing.
+    /// Replaces a volume of a lost node with the volume `new`, which was restored from the backup
+    /// `source`. `new` is still listed in the trash, where it was filled.
+    ///
+    /// Also records the age of that backup, because all later writes are missing.
     fn replace_lost_volume(&mut self, new: &TrashedVolume, source: &SourceBackup) {
         let old_node = self
             .volume(&new.name)
             .map(|old| self.describe_unavailable_node(old.node))
             .unwrap_or_default();
+        // `restored_ms` is the time at which the backup was made. Without it, use the time of the
+        // repository's newest backup.
         let backup_ms = new
             .record
             .restored_ms
@@ -308,7 +311,8 @@ impl State {
             backup_age_ms: self.stamp_ms.saturating_sub(backup_ms),
             volume: source.replaces,
         };
-        // Older releases do not store this, so wait until the whole cluster is upgraded.
+        // Older releases do not store this record. So leave it out unless the whole cluster is
+        // upgraded.
         let is_recorded = self.allows(kinds::DROPPED_WRITES);
         if let Some(new) =
             self.volumes.as_mut().and_then(|volumes| volumes.trashed.get_mut(&new.record.number))

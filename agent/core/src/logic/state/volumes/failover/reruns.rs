@@ -111,9 +111,12 @@ impl State {
         }
         let needs_attempt = match service.rollout {
             Rollout::Done => true,
-            // If this update has yet to run its migration, that will cover the restored data too.
+            // An update is under way. If its migration command is still pending, that will cover
+            // the restored data too. If the command has already run, it must run again now. A
+            // service without such a command waits until the update has ended.
             Rollout::InProgress => {
                 let has_migration = service.spec().migration_command.is_some();
+                // `migration` is set until the command has succeeded.
                 let is_migration_pending = service.migration.is_some();
                 has_migration && !is_migration_pending
             }

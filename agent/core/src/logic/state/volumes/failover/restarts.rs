@@ -153,8 +153,9 @@ impl State {
         let mut current_tasks =
             self.tasks_of(&service.name).filter(|task| task.should_run).peekable();
 
-        // A service that is allowed to exit may be a job that is still at work. The exception is
-        // Compose, where a service without `restart` gets `on-failure`, and is usually a server.
+        // With the policy `on-failure`, a service may exit successfully, so it may be a job. But
+        // Disco also gives that policy to Compose services that set none, and those are usually
+        // servers.
         let is_of_compose = spec.container.as_ref().is_some_and(|it| it.is_from_compose());
         let is_server = match spec.restart.policy {
             RestartPolicy::Always => true,
@@ -165,10 +166,11 @@ impl State {
             return false;
         }
 
-        // A service has no task for a moment while it moves or restarts, and still counts as up.
+        // A service has no task for a moment while it moves or restarts. Count that as up.
         let is_up = current_tasks.peek().is_none() || current_tasks.any(is_running);
 
-        // Exclude services that are stopped, scaled to zero, run on a schedule, or awaited as jobs.
+        // Exclude services that are stopped, scaled to zero, or run on a schedule. Also exclude
+        // jobs, such as a service whose exit another service waits for.
         is_up && self.is_meant_to_run(service)
     }
 

@@ -126,13 +126,14 @@ impl State {
         spec.container.as_deref()
     }
 
-    /// Returns the services whose images this node keeps for a failover. A node stands by for a
-    /// volume if it keeps the newest backup unpacked, in order to take over quickly. It needs the
-    /// images of the services that mount such a volume, and of the project's stateless services
-    /// that depend on it.
+    /// Returns the services whose images this node keeps, so that it can start them quickly after a
+    /// failover.
+    ///
+    /// Take the volumes that have a standby on this node. The result has the services that mount
+    /// one of them, and the stateless services of the same project that depend on one.
     pub fn standby_services(&self, node: &NodeRecord) -> Vec<&ServiceRecord> {
-        // While a new standby is being prepared, the previous one would still take over, and
-        // `active()` returns it. The nodes of both need the images.
+        // A standby may be moving between nodes. `node` is then its new node, and `active()` is the
+        // old standby, which takes over until the new one is ready. Both nodes need the images.
         let standbys_here = self
             .standbys()
             .filter(|(_, standby)| [standby.node, standby.active().node].contains(&node.id));
@@ -205,10 +206,12 @@ impl State {
         let failures = current.map_or(0, |current| current.failures);
         let has_failed = current.is_some_and(|current| !current.problem.is_empty());
 
-        // The cluster normally gathers the standbys of related volumes on one node. That could send
-        // this one back to a node on which it has failed, so after a failure pin it to its new
-        // node.
+        // The cluster normally gathers the standbys of one application's volumes on one node. That
+        // could send this one back to a node on which it has failed. So after a failure, pin it to
+        // its new node. Releases before `STACK_FAILOVER` lack this flag.
         let is_pinned = (self.allows(kinds::STACK_FAILOVER) && has_failed).then_some(true);
+        // Remove the old standby from the state. `previous` is that standby if a failover could use
+        // it.
         let previous = self.take_usable_standby(volume);
 
         let volumes = self.volumes.get_or_insert_default();
@@ -216,6 +219,7 @@ impl State {
             // The node already has a usable standby, so reuse it.
             Some(previous) if previous.node == node => StandbyVolume { is_pinned, ..previous },
             previous => {
+                // A new standby gets the next free volume number.
                 volumes.last += 1;
                 StandbyVolume {
                     number: volumes.last,
@@ -234,11 +238,13 @@ impl State {
         volumes.standbys.get_or_insert_default().insert(volume, standby);
     }
 
-    /// Removes the volume's standby from the state, and also the one that it was replacing, if any.
-    /// Returns the one that a failover could use, and deletes those that it could not. At most one
-    /// is usable, because a standby that has unpacked a backup no longer has a predecessor.
+    /// Removes the volume's standbys from the state, so that the caller can set up a new one.
+    /// Returns the one that a failover could still use, if any, and deletes the others.
+    ///
+    /// There are two standbys while one is moving to another node. The old one is dropped as soon
+    /// as the new one has unpacked a backup, so at most one is usable.
     fn take_usable_standby(&mut self, volume: u64) -> Option<StandbyVolume> {
-        // Older releases always delete the old standby at once.
+        // Releases before `STACK_FAILOVER` keep no old standby while a new one is prepared.
         let may_keep = self.allows(kinds::STACK_FAILOVER);
         let mut usable = None;
         for old in self.take_standbys(volume) {

@@ -12,8 +12,9 @@ impl State {
     /// data has yet to be compared with its mirror. A bug in release 88f832cc may have damaged
     /// either copy, and resizing would overwrite the mirror's.
     ///
-    /// This runs when a change is planned, and not when its log entry is applied. Earlier releases
-    /// accept such an entry, and all managers must compute the same state.
+    /// The check runs before the change is written to the Raft log, not when the log entry is
+    /// applied. There, a manager with an earlier release would accept what this one refuses, and
+    /// their states would differ.
     ///
     /// # Errors
     /// Returns a message that names the volume.
@@ -27,6 +28,8 @@ impl State {
             let Some(volume) = self.volume(name) else { continue };
             let Some(record) = self.mirror(volume.number) else { continue };
 
+            // It is no resize if the mirror has that size, or if an earlier deploy has asked for it
+            // already.
             let has_that_size = record.bytes == new_bytes;
             let is_already_configured = self.size_of(name) == Some(new_bytes);
             let is_resized = !has_that_size && !is_already_configured;
@@ -85,12 +88,15 @@ impl State {
         let has_mirror = |name: &&str| options.for_volume(name).mirrors.is_some();
         let mut mixed = Vec::new();
         for (service, spec) in &declaration.services {
-            // Find the volumes and writable bind mounts that would stay behind in a failover.
-            // Those that exist separately on each node need not follow the service.
+            // `node_bound_data` yields the service's volumes and writable bind mounts that exist on
+            // only one node. Those without a mirror would stay behind in a failover. Skip the paths
+            // for which the user has declared that any node's own files will do.
             let unmirrored: Vec<&str> = self
                 .node_bound_data(spec)
                 .filter(|name| !has_mirror(name) && !spec.is_on_each_node(name))
                 .collect();
+            // That is a problem only if the service also has a mirrored volume, which would fail
+            // over.
             if let Some(mirrored) = spec.stateful_mounts().find(has_mirror)
                 && !unmirrored.is_empty()
             {

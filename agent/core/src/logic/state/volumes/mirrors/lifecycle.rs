@@ -55,12 +55,13 @@ impl State {
             generation: last_generation + 1,
             bytes,
             mirror: None,
-            // The generation in which the writer got its current partner. A new value forces a full
-            // resync.
+            // `pairing` identifies the combination of the volume's node and its mirror node. A new
+            // value makes DRBD copy the whole volume.
             pairing: last_generation + 1,
-            // The mirror is not in sync yet.
+            // This gets a value once the mirror is in sync.
             synced_attachment: None,
-            // The writer has no permission to continue without the mirror.
+            // This gets a value if the volume's node is allowed to go on writing without the
+            // mirror.
             released: None,
             behind_since_ms: None,
             is_moving: false,
@@ -116,6 +117,8 @@ impl State {
         // A mirror cannot be resized. If its size changes, it ends, and a new mirror begins.
         let is_wanted = self.declared_mirror_size(number) == Some(record.bytes);
 
+        // The first matching arm wins. A removed node matters in every stage, and a deleted volume
+        // in every stage except `Off`.
         match record.stage {
             _ if names_removed_node => self.forget_removed_mirror_nodes(number),
             MirrorStage::Postponed if !is_wanted => self.cancel_postponed_mirror(number),
@@ -127,7 +130,9 @@ impl State {
             }
             _ if is_volume_deleted => self.end_mirror_of_deleted_volume(number),
             MirrorStage::Starting | MirrorStage::Active if !is_wanted => {
-                // Until it is compared with the volume, the mirror may be the only undamaged copy.
+                // A bug in an old release may have damaged either copy, so the two are compared
+                // once. Until that is done for all volumes that are used together, keep the mirror:
+                // it may be the only undamaged copy.
                 if self.group_awaits_comparison(number) {
                     return;
                 }

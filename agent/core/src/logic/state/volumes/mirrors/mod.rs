@@ -158,16 +158,20 @@ impl State {
         let mirrors = self.volumes.as_mut().and_then(|volumes| volumes.mirrors.as_mut());
         let Some(record) = mirrors.and_then(|mirrors| mirrors.get_mut(&number)) else { return };
         let was_in_sync = is_in_sync(record);
+        // The two copies may be undergoing a comparison, which looks for damage. `differs` says
+        // that it has already found some.
         let was_being_compared = record.comparison.is_some() && !record.differs();
         let old_pairing = record.pairing;
 
         record.generation += 1;
-        // The writer's permission to continue without its mirror lasts for one generation.
+        // `released` allows the writer to go on writing although the mirror does not answer. Any
+        // change of the record withdraws that permission.
         record.released = None;
         change(record);
         update_sync_fields(record, was_in_sync, now_ms);
 
-        // A new `pairing` makes DRBD copy the whole volume again.
+        // `pairing` identifies the combination of writer and mirror. A new value makes DRBD
+        // overwrite the whole mirror, so there is nothing left to compare.
         let needs_full_resync = record.pairing != old_pairing;
         if was_being_compared && needs_full_resync {
             self.report_cancelled_comparison(number);

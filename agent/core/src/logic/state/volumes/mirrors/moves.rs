@@ -118,7 +118,7 @@ impl State {
     /// everything from the writer again.
     ///
     /// # Errors
-    /// Returns a message for the user if that node is unsuitable, or if a mirror must stay for now.
+    /// Returns a message for the user if `to` is unsuitable, or if a mirror must stay for now.
     fn check_mirror_move(&self, group: &[u64], writer: NodeId, to: NodeId) -> Result<(), String> {
         let Some(target) = self.nodes.get(&to).filter(|node| self.takes_tasks(node)) else {
             return Err(format!("it cannot move to {}", self.describe_unavailable_node(to)));
@@ -130,10 +130,14 @@ impl State {
             ));
         }
         let records = || group.iter().filter_map(|number| self.mirror(*number));
+        // A bug in an old release may have damaged the writer's copy. Do not discard a mirror that
+        // may be the only undamaged copy.
         if records().any(|record| Self::may_lose_undamaged_copy(record, to)) {
             return Err(self.reason_mirror_cannot_change(group[0]).into());
         }
-        // The new mirror needs a working writer to copy from.
+        // The new mirror needs a working writer to copy from. A writer counts as paused if DRBD is
+        // not running, if its data is in doubt, or if it is handing its role to a node other than
+        // `to`.
         if !self.is_present(writer) || records().any(|record| Self::is_writer_paused(record, to)) {
             return Err("no node writes to it now; `disco status` says why".into());
         }

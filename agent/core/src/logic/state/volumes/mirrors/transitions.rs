@@ -1,6 +1,7 @@
 //! Applies the leader's changes to the state of mirrored volumes. DRBD replicates such a volume
 //! from its own node (the *writer*) to a second node (the *mirror*), which can take over while it
-//! is in sync.
+//! is in sync. The change `InStep` says that the mirror is in sync, and `Alone` that the writer
+//! goes on without it.
 
 use super::{assign_mirror_node, is_in_sync};
 use crate::logic::state::{State, apply::CommandOutcome};
@@ -60,7 +61,8 @@ impl State {
             MirrorChange::InStep(_) => record.mirror.is_some(),
             // Only an unfinished comparison of the two copies can make progress.
             MirrorChange::Compared(_) => record.comparison.is_some(),
-            // Only a postponed mirror waits for the DRBD kernel module to load.
+            // `Loaded` says that DRBD's kernel module has become available. A mirror that had to be
+            // postponed without it can then start.
             MirrorChange::Loaded => {
                 record.stage == MirrorStage::Postponed
                     && self.check_can_start_mirroring(number).is_ok()
@@ -72,8 +74,9 @@ impl State {
                 self.nodes.contains_key(&node)
                     && self.mirrored_volume(number).is_some_and(|volume| volume.node != node)
             }
-            // At any time, the writer may lose its mirror (`Alone`) or some data (`Doubt`), and a
-            // former mirror node may delete its files.
+            // These can happen in any stage: the writer loses its mirror (`Alone`), the writer's
+            // data may be incomplete (`Doubt`), or a former mirror node has deleted its files
+            // (`Deleted`).
             MirrorChange::Alone(_) | MirrorChange::Doubt | MirrorChange::Deleted(_) => true,
         }
     }
@@ -86,6 +89,7 @@ impl State {
 
         let name = self.volume_by_number(number).map(|(name, _)| name.to_owned());
         match (change, name) {
+            // The string completes the event's text: the volume has moved "to n2, its mirror".
             (MirrorChange::Takeover, _) => self.swap_writer_and_mirror(number, "its mirror"),
             // The volume must be unmounted for a planned handover (`Yield`), and to set up DRBD
             // once its kernel module has `Loaded`. So restart the tasks that use the volume.
@@ -104,16 +108,20 @@ impl State {
     }
 
     /// Moves the volume `number` to the node of its mirror, makes its old node the mirror, and
-    /// replaces its tasks. The event for the user reads "to NODE, " and then `explanation`.
+    /// replaces its tasks.
+    ///
+    /// `explanation` ends the text of the event, like `its mirror` in "to n2, its mirror".
     pub(super) fn swap_writer_and_mirror(&mut self, number: u64, explanation: &str) {
         let Some(to) = self.mirror(number).and_then(|record| record.mirror) else { return };
         let Some(from) = self.mirrored_volume(number).map(|volume| volume.node) else { return };
         self.edit_mirror_record(number, |record| {
             record.mirror = Some(from);
-            // The new mirror counts as out of sync until it has caught up.
+            // `synced_attachment` is set only while the mirror is in sync. The old writer must
+            // catch up first.
             record.synced_attachment = None;
             record.is_moving = false;
-            // Any doubt about the data concerned the old writer.
+            // This flag said that the old writer's data may be incomplete. It does not apply to the
+            // new writer.
             record.may_lack_writes = false;
         });
         self.set_node_of_volume(number, to);
@@ -139,8 +147,8 @@ impl State {
 fn update_record(record: &mut MirrorRecord, change: MirrorChange) {
     match change {
         MirrorChange::Alone(status_id) => let_writer_continue_alone(record, status_id),
-        // The mirror is in sync. Its attachment ID changes if it reopens its file, so storing the
-        // ID lets the leader notice that later.
+        // The mirror is in sync. It gets a new `attachment_id` whenever it reopens its data file.
+        // Store the ID, so that the leader can tell later whether that has happened.
         MirrorChange::InStep(attachment_id) => record.synced_attachment = Some(attachment_id),
         // The caller swaps the roles.
         MirrorChange::Takeover => {}
@@ -159,6 +167,8 @@ fn update_record(record: &mut MirrorRecord, change: MirrorChange) {
         // The writer's data is in doubt, for example because its disk has failed.
         MirrorChange::Doubt => record.may_lack_writes = true,
         MirrorChange::Compared(comparison) => {
+            // The two copies are compared from start to end, and `offset` is how far that has got.
+            // Drop the record once the end is reached without a difference.
             let are_identical = comparison.offset >= record.bytes && comparison.differing == 0;
             record.comparison = if are_identical { None } else { Some(comparison) };
         }
