@@ -8,7 +8,7 @@
 use crate::{
     CheckSummary, Error, RepositorySecret, RepositoryStorage, VerificationJournal,
     format::{BlobKind, Id, NodeKind},
-    repository::{OnDamage, Prefetch, Repository, damaged, fetch, pack_name, storage_error},
+    repository::{OnDamage, Prefetch, Repository, damaged, fetch, id_of, pack_name, storage_error},
     unpack::{Buffers, Sink, Unpacker},
     walk::DEPTH_MAX,
 };
@@ -328,9 +328,4 @@ fn packs_in(
     }
     packs.retain(|(name, _)| crate::is_name(name));
     Ok(packs)
-}
-
-/// Parses the digest in the name of a repository file. Returns `None` for `config`.
-pub(crate) fn id_of(name: &str) -> Option<Id> {
-    name.rsplit_once('/')?.1.to_owned().try_into().ok()
 }

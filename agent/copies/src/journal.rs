@@ -4,7 +4,7 @@
 //! A backup is attempted again whenever the cluster's leader changes. On a slow link, reading all
 //! of it back can take longer than a leader lasts, so without the journal it might never finish.
 
-use crate::{check::id_of, format::Id, seal::sha256};
+use crate::{format::Id, repository::id_of, seal::sha256};
 use std::{
     fs::File,
     io::{self, Read, Write},

@@ -233,7 +233,7 @@ impl PrunePass<'_> {
         }
 
         for (name, length) in all_packs(self.repository.storage)? {
-            if crate::check::id_of(&name)
+            if crate::repository::id_of(&name)
                 .is_some_and(|id| !self.index_files_per_pack.contains_key(&id))
             {
                 delete(self.repository.storage, &name)?;

@@ -528,6 +528,11 @@ pub(crate) fn pack_name(pack: &Id) -> String {
     format!("data/{:02x}/{pack}", pack.0[0])
 }
 
+/// Parses the digest in the name of a repository file. Returns `None` for `config`.
+pub(crate) fn id_of(name: &str) -> Option<Id> {
+    name.rsplit_once('/')?.1.to_owned().try_into().ok()
+}
+
 pub(crate) fn damaged(name: &str, reason: &str) -> Error {
     Error::Damaged { name: name.to_owned(), why: reason.to_owned() }
 }

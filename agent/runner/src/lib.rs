@@ -31,7 +31,6 @@ pub mod storage;
 mod supervisor;
 pub mod task_logs;
 pub mod tasks;
-mod volume_data;
 
 pub use cgroups::scope::group_of_tasks;
 pub use disco_model::services::runner::RUNNER_PID;

@@ -1,7 +1,7 @@
 //! The interface between the commands that create and change a cluster's machines, and the provider
 //! that supplies these machines, such as AWS or a list of SSH hosts.
 
-use super::{Project, disks, scale_down};
+use super::{Project, scale_down};
 use crate::{
     cluster::client::ManagerList,
     folder::{
@@ -23,6 +23,15 @@ use disco_provider::Provider;
 use proto::{Spawner, v1};
 use serde_json::Value;
 use std::collections::BTreeMap;
+
+/// Whether a change of the nodes' permission to create disks is only shown, or carried out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    Plan,
+    /// Like `Plan`, but only a limit that is too small counts as a change.
+    Check,
+    Apply,
+}
 
 /// The operations that differ between the providers. `provider/` has one implementation for each
 /// provider.
@@ -211,7 +220,7 @@ pub trait ProviderBackend: Sync {
         &self,
         _: &Context,
         _: v1::WantedDisks,
-        _: disks::Mode,
+        _: Mode,
     ) -> Result<Option<v1::PlannedChange>, Failure> {
         Ok(None)
     }

@@ -1,19 +1,10 @@
 //! Decides when the nodes may create disks: only while a project declares a disk, or a volume has
 //! one.
 
-use crate::folder::context::Context;
-use crate::project::ProviderBackend;
-use crate::terminal::message::Failure;
+pub use super::backend::Mode;
+use super::backend::ProviderBackend;
+use crate::{folder::context::Context, terminal::message::Failure};
 use proto::v1;
-
-/// Whether a change is only shown, or carried out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
-    Plan,
-    /// Like `Plan`, but only a limit that is too small counts as a change.
-    Check,
-    Apply,
-}
 
 /// Updates the nodes' permissions at the cloud provider, so that they may create `declared_disks`
 /// but no larger ones, and passes a change to `report`. A failure is only a warning, because

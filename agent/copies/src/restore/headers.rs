@@ -3,9 +3,9 @@
 
 use crate::{
     Error, GET_BYTES_MAX,
-    check::{all_packs, id_of},
+    check::all_packs,
     format::{BlobKind, Id, IndexBlob, IndexPack},
-    repository::{Repository, read_error},
+    repository::{Repository, id_of, read_error},
 };
 
 /// Adds to the loaded index the packs that no index file lists, so that a restore survives the loss

@@ -4,6 +4,8 @@
 //! Each connection is served concurrently. The runner's main loop, the supervisor, owns the running
 //! tasks, so a handler that needs them sends it a `Message`.
 
+mod volume_data;
+
 use crate::{
     container::{self, network::switch::SharedSwitch},
     docker, layers, lease,
@@ -11,7 +13,7 @@ use crate::{
     message::Message,
     mirror, network, record,
     renewal::UpgradeRequest,
-    storage, tasks, volume_data,
+    storage, tasks,
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{

@@ -2,7 +2,7 @@
 //! starting a container. The runner, Disco's privileged process, does this work because the daemon
 //! may not have access to the files.
 
-use super::{
+use crate::{
     container::{map_of_bind_mount, volumes::folders},
     copies::process,
     layers,
