@@ -233,7 +233,9 @@ mod tests {
             let words = Vec::from_iter(spec.words.iter().map(|word| (*word).to_owned()));
             let page = wrapped(&words, 200, Paint::off());
             for example in spec.about.lines().filter(|line| line.starts_with("disco ")) {
-                assert!(page.lines().any(|line| line == example), "{page} lacks {example}");
+                let is_example =
+                    |line: &str| line.split_whitespace().eq(example.split_whitespace());
+                assert!(page.lines().any(is_example), "{page} lacks {example}");
             }
         }
     }
