@@ -655,9 +655,11 @@ those files, use `disco stop` instead. You are asked to confirm if a service doe
         operands: &[SERVICES],
         flags: &[NO_WAIT, TIMEOUT],
         summary: "restart services, a few tasks at a time",
-        about: "The containers keep their files. If you have edited a file that a service mounts from your project folder, the service
-gets the new version; the command warns of edits that it cannot send. Those edits and all other changes, such as a new image or
-variable, need `disco up`.
+        about: "The containers keep their files. If you have edited a file that a service mounts from your project folder, the command
+first sends the new version to the cluster. If it cannot, for example because the service has changed the same file, it warns and
+restarts the service anyway.
+
+Run `disco up` to deploy the edits that a restart could not send, and all other changes, such as a new image or variable.
 
 Without SERVICE, the command leaves out jobs that run on a schedule, unless they are stopped. To run such a job now, name it as
 SERVICE.",

@@ -123,7 +123,7 @@ pub const SPECS: &[Spec] = &[
         summary: "write the files of a new project, to run locally or on your servers",
         about: "The command writes two scripts: client.js creates the cluster, and cluster.js declares its services. It also writes a
 .gitignore, type declarations for your editor (disco.d.ts), and the files that the scripts import. It leaves existing files alone,
-unless you move the project to a server with --host.
+with one exception: in a project that has run on your own machine, --host adapts the scripts for your server.
 
 If you name a Compose file in the current folder, the new cluster.js declares that file's services (docs/reference/compose.md). If
 the folder has a Dockerfile and no Compose file, cluster.js declares a service that is built from the Dockerfile.
@@ -234,7 +234,7 @@ with the cluster's id.",
         words: &["doctor"],
         operands: &[],
         flags: &[],
-        summary: "check this machine, the account and the hosts, or the cluster's nodes",
+        summary: "check the cluster's nodes, or what you need to create the cluster",
         about: "Run this command to find out why something does not work. It changes nothing, and gives a code and a remedy for each
 finding (docs/reference/doctor.md). The output contains no secrets, so you can put it into a bug report.
 
@@ -318,7 +318,7 @@ Compose secrets. To return to a version, run `disco apply --rollback VERSION`.",
         words: &["backup"],
         operands: &[may_have("FILE")],
         flags: &[],
-        summary: "save the cluster's services, keys and secrets under a passphrase",
+        summary: "set up encrypted backups of the cluster's services and secrets",
         about: "The command asks for a passphrase, or reads it from standard input. From then on, the cluster keeps a current backup of
 itself, protected by that passphrase, in each bucket or folder that cluster.js names in `cluster.backups()`
 (docs/reference/backups.md). If you give a FILE, a backup is also written to that file.

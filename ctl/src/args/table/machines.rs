@@ -220,9 +220,11 @@ a while.",
         summary: "move a node's tasks to other nodes, and give it no new ones",
         about: "The node stays in the cluster, and the command waits until the node's last task has stopped.
 
-A task that uses a volume stays on the node with its data, unless the volume has a live copy on another node (the option
-`mirrors`) or is on a cloud disk of its own (the option `disk`). With --volumes, all volumes and their tasks move too, and the
-command exits when the services run again.",
+By default, a task that uses a volume stays on the node, because its data is there. Add --volumes to move all volumes and their
+tasks too. The command then exits when the services run again.
+
+A task moves even without --volumes if its volume has a live copy on another node (the option `mirrors`), or is on a cloud disk
+of its own (the option `disk`).",
         parse: |w| {
             let to = w.value("to").map(str::to_owned);
             if w.switch("volumes") && (w.switch("off") || w.switch("no-wait")) {
@@ -275,8 +277,10 @@ confirmation, and waits until the services run on other nodes.
 The restored volumes lack what was written after their backups; that data stays on the lost node. Volumes that services use
 together are restored only if all of them can be.
 
-The exit status is 1 if a volume could not be restored, or if a service fails to start. Disco reruns database migrations that are
-newer than the backups, and the status is also 1 if the last attempt at such a migration fails.",
+A restored database lacks the migrations that finished after its backup began, so Disco runs those migrations again.
+
+The exit status is 1 if a volume could not be restored, if a service fails to start, or if a repeated database migration still
+fails when Disco stops retrying it.",
         parse: |w| {
             Ok(Command::Node(NodeCommand::Restore { node: w.required(0), yes: w.switch("yes") }))
         },
@@ -352,9 +356,9 @@ machine.
 A certificate expires after 6 to 12 months without use, and `disco ca rotate` makes it invalid. In both cases, issue a new one. If
 no valid certificate is left, run the command on a manager with --socket DATA_DIR/control.sock, which needs no certificate.
 
-With --deploy, the command prints a line that only lets a CI job deploy and operate ordinary containers in one project. --allow adds
-the permissions below. Be careful with `run`, `processes`, `node`, `builds` and `cluster`, because each is enough to take over the
-whole cluster:
+With --deploy, the command prints a credential for a CI job, as one line of text. It only lets the job deploy and operate one
+project's containers, without access to their nodes. --allow adds the permissions below. Be careful with `run`, `processes`,
+`node`, `builds` and `cluster`, because each is enough to take over the whole cluster:
   run        use run() and ENV in cluster.js, and fetch() the leader's own addresses
   processes  declare services that run directly on a node, without an image
   node       give containers access to the node, like its folders, devices or network, or make them `privileged`

@@ -72,8 +72,8 @@ as `/`.",
         about: "The cluster stores the files that you apply, so you can get them back. The command asks before it replaces a local file,
 and lists the files that it cannot bring back, like .env.
 
-NAME is the project, by default that of the current folder; `/` stands for the project that created the cluster. VERSION is a
-version number that `disco history` lists, by default the one that is deployed now.",
+NAME is the project, by default that of the current folder. The project in whose folder you created the cluster has no name, so
+write `/` for it. VERSION is a version number that `disco history` lists, by default the one that is deployed now.",
         parse: |w| {
             Ok(Command::Project(ProjectCommand::Fetch(FetchArgs {
                 name: w.operand(0).map(str::to_owned),

@@ -163,10 +163,10 @@ pub const SPECS: &[Spec] = &[
         words: &["service", "inspect"],
         operands: &[needs("SERVICE")],
         flags: &[STALE],
-        summary: "show a service, its variables, mounts, check and tasks",
+        summary: "show a service, its variables, mounts, health check and tasks",
         about: "SERVICE is the name of a service in the current folder's project. In every command, you can name a service of another
-project with a prefix: `blog/web` is the service `web` of the project `blog`. For the project that created the cluster, write
-`/web`.",
+project with a prefix: `blog/web` is the service `web` of the project `blog`. The project in whose folder you created the
+cluster has no name, so its service `web` is `/web`.",
         parse: |w| {
             Ok(Command::Service(ServiceCommand::Inspect {
                 name: w.required(0),

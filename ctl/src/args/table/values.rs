@@ -107,7 +107,7 @@ project. The exit status is 1 if the key does not exist.",
 newline. No command shows the value again.
 
 To use a secret, write `env: { PASSWORD: secret(\"NAME\") }` in cluster.js, or `${NAME}` in a Compose file. If your .env file also
-sets NAME, the secret takes precedence until you edit that line of .env.
+sets NAME, Disco uses the secret. If you later edit that line of .env, `disco up` asks whether to deploy the edited value instead.
 
 When you set a secret, the services that use it are restarted one task at a time, and the command waits for that. If a service
 fails with the new value, the previous value comes back.

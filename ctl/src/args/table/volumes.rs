@@ -204,8 +204,8 @@ To delete the data of a volume in the trash at once, give its name as NAME.NUMBE
 Volumes also matter when you scale down: to protect your data, the cluster does not remove a node by itself while a volume is
 stored on it.
 
-A volume with the option `disk` is stored on a separate AWS disk, so the cluster may terminate its machine. AWS charges for that
-disk until the volume's data is deleted, also while the volume is in the trash.",
+A volume with the option `disk` is stored on a separate AWS disk, so it does not keep the cluster from removing a node. Removing
+such a volume does not end the disk's cost: AWS charges for the disk until the volume's data is deleted from the trash.",
         parse: |w| {
             Ok(Command::Volume(VolumeCommand::Rm { name: w.required(0), yes: w.switch("yes") }))
         },
@@ -235,11 +235,11 @@ disco volume restore data --from ./saved # from a local folder instead of a back
 If a volume called NAME is in the trash, the command brings it back with its data. If the trash has several, choose one as
 NAME.NUMBER, as `disco volume ls` shows it.
 
-The volume is restored from a backup if it is not in the trash, or if you give any of --to, --as, --at and --snapshot. Disco takes
-the newest backup that is not damaged, unless you choose one with --at or --snapshot.
+If the trash has no volume called NAME, the command restores the newest backup that is not damaged. It also uses a backup instead
+of the trash if you choose a node (--to), a new name (--as), or a particular backup (--at or --snapshot).
 
-When a backup replaces a volume, the old data stays in the trash on its node until you delete it. When you replace a volume with
-other files by using --from, the old data stays for 7 days.",
+If you restore over an existing volume, its old data goes into the trash on its node. After a restore from a backup, the old data
+stays there until you delete it. After an import with --from, such as from a local folder, it stays for 7 days.",
         parse: |w| {
             let [to, new_name, snapshot] =
                 ["to", "as", "snapshot"].map(|flag| w.value(flag).map(str::to_owned));
@@ -287,8 +287,9 @@ node as NODE.
 A volume on a cloud disk of its own (the option `disk`) is not copied. Its disk is attached to the new node, which must be in the
 same zone.
 
-A volume with the option `mirrors` has a live copy on a second node. To move such a volume, Disco first builds that copy on NODE
-while the services run. NODE then takes over the volume, and the old node keeps the copy.",
+A volume with the option `mirrors` has a live copy, its mirror, on a second node. To move such a volume, Disco first makes NODE
+the mirror in place of that second node, while the services run. When NODE has caught up, the roles are swapped: the services
+restart on NODE, and the node that they left holds the mirror.",
         parse: |w| {
             Ok(Command::Volume(VolumeCommand::Move {
                 name: w.required(0),
@@ -340,9 +341,9 @@ configuration and run `disco apply`. If another volume is already called NEW, th
         about: "If you have removed the volume, the command deletes all its backups. It asks for confirmation, because this cannot be
 undone.
 
-If the volume still exists, the command deletes only whole repositories. A repository holds the volume's backups at one
-destination, such as a node or a bucket. The command first makes a new backup, keeps the repository with the newest intact backup,
-and deletes the older repositories.",
+A volume's backups are stored in repositories, which are folders on a node or in a bucket. A volume usually has one, and gets
+another if that one is damaged or the backups' destination changes. If the volume still exists, the command makes a new backup,
+keeps the whole repository with the newest intact backup, and deletes the older repositories.",
         parse: |w| {
             Ok(Command::Volume(VolumeCommand::Forget { name: w.required(0), yes: w.switch("yes") }))
         },
@@ -376,9 +377,11 @@ The backups are in a bucket, in a backup folder that you have configured, or in 
         operands: &[may_have("NAME")],
         flags: &[switch("failover", "in place of NAME: all volumes that an automatic failover (`on_loss`) has restored")],
         summary: "acknowledge that a volume has lost data",
-        about: "When a volume loses data, `disco status` reports a problem until you run this command. Backups that were kept longer
-because of the loss then expire as usual. If an automatic failover (the option `on_loss`) has put the volume's former data into
-the trash, that data stays there.
+        about: "When a volume loses data, `disco status` reports a problem until you run this command. If the volume has shrunk
+suddenly, Disco also keeps its earlier backups from expiring until then.
+
+An automatic failover (the option `on_loss`) replaces a volume with a backup, and puts the original, which has the later writes,
+into the trash. Acknowledging that loss does not delete the original.
 
 After `disco restore`, a service waits if a host path that it mounts was not restored. Give that path as NAME to start the service
 with whatever files are at the path now.
