@@ -208,8 +208,9 @@ it imports to the cluster, and waits until all declared services run.
 You can run `disco bootstrap` again to continue after an interruption, to start instances that a reboot has stopped, or to apply
 an edit of client.js.
 
-If you have added nodes with `disco scale`, running `disco bootstrap` again returns to the number of nodes in client.js. It asks
-before it removes the added nodes, unless you have changed that number in client.js.
+If you have added nodes with `disco scale`, running `disco bootstrap` again returns to the number of nodes in client.js. If that
+number is unchanged, the command asks before it removes the added nodes. If you have edited the number, it applies the new one
+without that question.
 
 If the cluster was already created from another project folder (on the same hosts, or with the same name in the AWS account),
 `disco bootstrap` offers to manage it from the current folder. Without a terminal, --yes is not enough to agree: add --take-over
