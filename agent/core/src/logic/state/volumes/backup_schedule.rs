@@ -159,11 +159,12 @@ impl State {
         // sorts first. But in a Compose project all services can call each other, so databases are
         // also recognized by their image.
         let is_application = !is_database(image);
-        (is_application, self.count_callable_from(service), self.count_awaited_by(service))
+        (is_application, self.count_reachable_from(service), self.count_awaited_by(service))
     }
 
-    /// Counts the services and networks that `service` can reach, directly or through others.
-    fn count_callable_from(&self, service: &str) -> usize {
+    /// Counts the services and networks that `service` can reach, directly or through others. An
+    /// application reaches more than the database that it calls, so the database sorts first.
+    fn count_reachable_from(&self, service: &str) -> usize {
         let next_hops = |from| match from {
             // A service reaches the services that it calls, and the networks that it joins.
             Hop::Service(name) => {

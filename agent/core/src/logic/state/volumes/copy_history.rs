@@ -39,16 +39,16 @@ impl State {
         with_backups.filter(|(_, repository)| self.volume(repository.volume_name()).is_none())
     }
 
-    /// Attaches the repositories under `name` to the volume that has just received this name.
-    /// Backups belong to a name, and not to the data from which they were made.
-    /// `restored_ms` is the time of the backup from which the volume was restored, if any.
+    /// Hands the repositories under `name` to the volume that has just received this name, and
+    /// records if their backups hold another volume's data. `restored_ms` is the time of the backup
+    /// from which the volume was restored, if any.
     ///
     /// Suppose that `db` was volume 5, and an import has replaced it with volume 9. The
     /// repositories of `db` now belong to volume 9. But their backups still hold the data of volume
     /// 5, so each records 5 as its `replaced_volume`. That shows that the new data has no backup
     /// yet.
     pub(super) fn attach_backups_to_volume(&mut self, name: &str, restored_ms: Option<u64>) {
-        // `HISTORY` is the release since which backups follow a volume's name.
+        // Wait until the cluster is upgraded to a release in which backups follow a volume's name.
         if !self.allows(kinds::HISTORY) {
             return;
         }
@@ -149,16 +149,15 @@ impl State {
     /// deleted by mistake, so Monday's backup is saved as its repository's `last_before_data_loss`.
     /// It and all older backups then stay until the data is back, or a user accepts the loss.
     pub(super) fn protect_backups_if_shrunk(&mut self, volume: u64, new_backup: &BackupRecord) {
-        // If the new backup is much smaller than the previous one, this is the repository that
-        // holds the previous one. Then also save the new size, which `disco volume accept` can
-        // declare normal.
-        let repository_before_loss = self.detect_data_loss(volume, new_backup);
-        if repository_before_loss.is_some() {
+        // `detect_data_loss` returns the repository of the previous backup if the new backup is
+        // much smaller. Save the new size, so that `disco volume accept` can declare it normal.
+        let repository_to_protect = self.detect_data_loss(volume, new_backup);
+        if repository_to_protect.is_some() {
             self.remember_size_for_acceptance(volume, new_backup);
         }
 
-        // `backup_before_shrinkage` is the backup that is protected already, because of an earlier
-        // loss. If its data is still missing, keep protecting it.
+        // A backup may be protected already, because of an earlier loss. If its data is still
+        // missing, keep protecting it.
         if let Some(protected) = self.backup_before_shrinkage(volume)
             && new_backup.has_lost_most_of(protected)
         {
@@ -167,7 +166,7 @@ impl State {
 
         // Otherwise lift any earlier protection, and protect the backup from before the new loss.
         self.release_backups(volume);
-        if let Some(number) = repository_before_loss
+        if let Some(number) = repository_to_protect
             && let Some(repository) = self.repository_mut(number)
         {
             repository.last_before_data_loss.clone_from(&repository.newest);
@@ -278,8 +277,8 @@ impl State {
     /// Narrows `older`, the volume's repositories other than its newest, down to those that may be
     /// deleted.
     fn retain_deletable_repositories(&self, volume: u64, older: &mut Vec<(u64, &Repository)>) {
-        // The most recent undamaged repository is still needed. If backups have only just resumed
-        // after a long pause, the newest repository has no history yet.
+        // Keep the latest undamaged one of `older`, because the volume's newest repository may have
+        // no history yet, for example if backups have just resumed after a long pause.
         let last_undamaged = older
             .iter()
             .filter(|(_, repository)| repository.damaged_ms.is_none())
@@ -288,10 +287,9 @@ impl State {
 
         // If the volume has suddenly lost most of its data, this is the time of the last backup
         // that still had the data. Repositories that existed at that time are needed too.
-        let last_full_backup_ms = self.backup_before_shrinkage(volume).map(|backup| backup.at_ms);
+        let before_loss_ms = self.backup_before_shrinkage(volume).map(|backup| backup.at_ms);
         older.retain(|(number, repository)| {
-            let predates_data_loss =
-                last_full_backup_ms.is_some_and(|ms| repository.created_ms <= ms);
+            let predates_data_loss = before_loss_ms.is_some_and(|ms| repository.created_ms <= ms);
             let is_needed = Some(*number) == last_undamaged
                 || predates_data_loss
                 || self.is_needed_by_restore(*number);
@@ -418,11 +416,11 @@ impl State {
         }
     }
 
-    /// The state lists each repository's backups, so that a user can pick one to restore. Those
-    /// lists are shortened to `listed_max` entries. This returns the times of the backups that must
-    /// stay listed nevertheless.
+    /// Returns the times of the backups that must stay listed when each repository's list is
+    /// shortened to `listed_max` entries. Users pick the backup to restore from those lists.
     fn backup_times_to_keep_listed(&self, listed_max: usize) -> BTreeSet<u64> {
-        // The backups from before an update, and the last one before a volume suddenly shrank.
+        // Keep the backups made before an update, and the last one before a volume lost most of its
+        // data.
         let before_data_loss = self
             .repositories()
             .filter_map(|(_, repository)| Some(repository.last_before_data_loss.as_ref()?.at_ms));

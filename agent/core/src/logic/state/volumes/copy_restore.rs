@@ -46,7 +46,7 @@ impl State {
     /// Begins to restore the volume `name` from `repository` into a new volume on `node`. Uses the
     /// backup that was made at `at_ms`, or by default the newest.
     ///
-    /// `import` identifies this restore. The command that completes the restore must give the same
+    /// `restore_id` identifies this restore. The command that completes the restore must give the same
     /// ID.
     ///
     /// `is_failover` is `Some(true)` if the restore replaces the volume of a lost node, and
@@ -56,13 +56,13 @@ impl State {
         name: String,
         node: NodeId,
         repository: u64,
-        import: u64,
+        restore_id: u64,
         at_ms: Option<u64>,
         is_failover: Option<bool>,
     ) -> CommandOutcome {
         let snapshot = self.repository(repository).and_then(|source| source.snapshot(at_ms));
         let outcome =
-            self.begin_restore_of_snapshot(name, node, repository, import, at_ms, snapshot);
+            self.begin_restore_of_snapshot(name, node, repository, restore_id, at_ms, snapshot);
 
         // Store the flag with the new volume. The call above has just taken that volume's number
         // from the counter `last`.
@@ -168,7 +168,7 @@ impl State {
     /// meanwhile.
     pub(super) fn replace_by_backup(&mut self, number: u64) -> CommandOutcome {
         // Do nothing if the restore has been cancelled or completed meanwhile. `source` describes
-        // the backup, and `restore_id` is the ID that the restore began with.
+        // the backup. A volume that is being filled can leave the trash only with its `restore_id`.
         let Ok(TrashedVolume { name, import: restore_id, restore_source: Some(source), .. }) =
             self.trashed_volume(number).cloned()
         else {
@@ -240,12 +240,12 @@ impl State {
         // `began_with` is the repository in which the restore began. It is set only while the
         // restore may try other backups, which it may not if the user has asked for a particular
         // one.
-        let first_number = tried.began_with?;
-        let first_repository = self.repository(first_number)?;
-        let tried_ms = new.record.restored_ms?;
+        let first_repository_number = tried.began_with?;
+        let first_repository = self.repository(first_repository_number)?;
+        let tried_backup_ms = new.record.restored_ms?;
 
         if let Some((repository, backup)) =
-            self.next_older_backup(&new.name, first_repository, &tried, tried_ms)
+            self.next_older_backup(&new.name, first_repository, &tried, tried_backup_ms)
         {
             let source = SourceBackup { repository, snapshot: backup.snapshot(), ..tried };
             return Some((source, backup.at_ms));
@@ -260,7 +260,7 @@ impl State {
         // rules out any further attempt.
         let newest_snapshot = first_repository.snapshot(None)?;
         let source = SourceBackup {
-            repository: first_number,
+            repository: first_repository_number,
             snapshot: newest_snapshot,
             began_with: None,
             ..tried
@@ -280,15 +280,15 @@ impl State {
         tried: &SourceBackup,
         tried_ms: u64,
     ) -> Option<(u64, BackupRef)> {
-        // restic's `latest` may have been a newer snapshot that the cluster never recorded. The
-        // backup from `tried_ms` is then still worth trying.
+        // If the attempt asked restic for the snapshot `latest` instead of an ID, it may have read
+        // a newer snapshot that the cluster never recorded. The backup from `tried_ms` is then
+        // untried.
         let is_untried =
             |at_ms: u64| at_ms < tried_ms || (at_ms == tried_ms && tried.snapshot == LATEST);
 
-        // A failover is recognized by `together`, its list of volumes that are restored as a group.
-        // No user supervises it, so it must not bring back data that a user has replaced. It may
-        // use only the backups made since the lost volume was created, or the one from which that
-        // volume was restored.
+        // No user supervises a failover, so it must not undo a user's earlier import or restore. It
+        // may use only the backups made since the lost volume was created, or the one from which
+        // that volume was restored. Only a failover lists volumes to restore `together`.
         let is_failover = !tried.together.is_empty();
         let lost_volume = if is_failover { self.volume(name) } else { None };
         let is_of_current_data = |at_ms: u64| match lost_volume {

@@ -259,8 +259,8 @@ impl State {
         let mut node = current.volume.node;
         let mut disk = current.disk.clone();
 
-        // A user has asked to move the disk to another node, and the leader has given that up. Drop
-        // the request, and leave the disk in its step.
+        // The leader has abandoned a move that a user requested. Drop the request, and leave the
+        // disk in its step.
         if let DiskChange::NotMoved(reason) = &change {
             let disks = &mut self.volumes.get_or_insert_default().disks;
             disks.entry(number).and_modify(|disk| disk.moves_to = None);
@@ -290,14 +290,13 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// The state machine of a cloud disk. Returns the step that `change` leads to, or `None` if the
-    /// change is not possible now. Also updates the other fields of `disk`, and sets `node` if the
-    /// disk of the volume `name` changes its node. `is_in_trash` says that a user has removed the
-    /// volume.
+    /// The state machine of the cloud disk of the volume `name`. Returns the step that `change`
+    /// leads to, or `None` if the change is not possible now. Also updates `disk`, and sets `node`
+    /// if the disk goes to another node. `is_in_trash` says that a user has removed the volume.
     ///
-    /// A step is named after the work to do next, and a change mostly after work that is done. For
-    /// example, `Opened` ends the step `Open`. The leader's own decisions are `Leave`, which takes
-    /// the disk from its node, and `Assign`, which gives a free disk to a node.
+    /// A step is work to do, such as `Open`. Most changes report that work as done, such as
+    /// `Opened`. The exceptions are `Leave` (take the disk from its node), `Assign` (give a free
+    /// disk to a node), and `Found` (the disk has turned up on an unexpected machine).
     fn next_disk_step(
         &mut self,
         name: &str,

@@ -89,8 +89,7 @@ impl State {
         let mut problems = Vec::new();
         for (project, moved) in self.docker_moves() {
             let services = self.services_of_move(project, &moved);
-            // A move back to Docker has begun, and has already removed or stopped services in the
-            // cluster. In the phases that use this test, Docker has not taken over yet.
+            // A move back to Docker has already removed or stopped services in the cluster.
             let is_return_unfinished = || {
                 moved.is_returning
                     && (services.is_empty() || services.iter().any(|it| self.is_halted(it)))
@@ -100,7 +99,7 @@ impl State {
                 MovePhase::Between => true,
                 // The data is copied to Disco, and the services should be deployed next.
                 MovePhase::Starting => services.is_empty() || is_return_unfinished(),
-                // The move to Disco is complete.
+                // The stack has arrived in this cluster. Only a move back can be unfinished.
                 MovePhase::AtDisco => is_return_unfinished(),
                 // Docker runs the stack again.
                 MovePhase::AtDocker => false,
@@ -114,7 +113,7 @@ impl State {
     }
 
     /// Returns the Compose stacks that the Docker of this node must not run, because they were
-    /// moved to Disco, which now has their newest data. Each lists its services by their Compose
+    /// moved to this cluster, which has their newest data. Each lists its services by their Compose
     /// names, both the current ones and those at the time of the move.
     pub fn moved_stacks(&self, node: NodeId) -> Vec<MovedStack> {
         let mut stacks = Vec::new();
@@ -131,8 +130,8 @@ impl State {
                 continue;
             }
 
-            // Disco calls a stack's services STACK-SERVICE. Strip that prefix to get Compose's
-            // names.
+            // In the cluster, a stack's services are named STACK-SERVICE. Strip that prefix to get
+            // Compose's names.
             let prefix = format!("{}-", moved.stack);
             let current = self.services_of_move(project, &moved);
             let current_names = current.iter().map(|name| project.short_name(name).into_owned());

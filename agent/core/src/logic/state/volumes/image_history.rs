@@ -119,12 +119,12 @@ impl State {
             return Vec::new();
         }
 
-        // An image is added to a volume's writers only when a node reports that it has run. So also
-        // collect the volumes of the tasks with another image that may be running unreported. That
-        // includes the service's migration job, which may write until it ends, even after it was
-        // told to stop.
+        // A volume's list of writers lags behind, because a task is added only when its node
+        // reports that it has run. So also suspect the volumes of tasks that have another image and
+        // may have started without a report. That includes the migration job, which may write until
+        // it ends, even after it was told to stop.
         let migration_job = migration_name(name);
-        let written_by_unreported: Vec<&str> = self
+        let possibly_changed: Vec<&str> = self
             .tasks_of(name)
             .chain(self.tasks_of(&migration_job))
             .filter(|task| self.may_run_unreported(task, &migration_job))
@@ -135,7 +135,7 @@ impl State {
 
         // Check all volumes of the old spec, including those that it only reads.
         let is_changed = |volume: &&str| {
-            written_by_unreported.contains(volume)
+            possibly_changed.contains(volume)
                 || self.first_newer_writer(name, old_spec, volume).is_some()
         };
         old_spec.stateful_mounts().filter(is_changed).map(str::to_owned).collect()
@@ -195,19 +195,18 @@ impl State {
         volume: &str,
     ) -> Option<&VolumeWriter> {
         let writers = self.volume(volume)?.writers.as_ref()?;
-        let image = old_spec.image_fingerprint()?;
+        let old_image = old_spec.image_fingerprint()?;
         // If the old image is not among the writers, all writers count as later.
-        let old_index = position_of_writer(writers, name, image).unwrap_or(0);
+        let old_index = position_of_writer(writers, name, old_image).unwrap_or(0);
         let mut later = writers.iter().skip(old_index);
-        // Another service that writes to the volume counts only if it ran this service's current
-        // image, as a migration job does. If this service was removed, that image is unknown, so
-        // every other service counts.
+        // A writer from another service counts only if it ran the current image of the service
+        // `name`, as a migration job does. If the service `name` was removed, every writer counts.
         let may_be_same_program = |writer: &VolumeWriter| match self.services.get(name) {
             Some(service) => service.spec().image_fingerprint() == Some(writer.image),
             None => true,
         };
         later.find(|writer| {
-            writer.image != image && (writer.service == name || may_be_same_program(writer))
+            writer.image != old_image && (writer.service == name || may_be_same_program(writer))
         })
     }
 }

@@ -67,22 +67,23 @@ impl State {
         declaration: &mut Declaration,
         is_dry_run: bool,
     ) {
-        // A project gets this feature, together with volumes for paths like `./data`, only when a
-        // user deploys it with a release that has them. A mere upgrade must change no service.
-        let is_from_older_release = !self.uses_implicit_volumes(project, is_dry_run);
-        if is_from_older_release {
+        // This feature comes together with implicit volumes for paths like `./data`. A project gets
+        // both only when a user deploys or previews it, because a mere upgrade must change no
+        // service.
+        if !self.uses_implicit_volumes(project, is_dry_run) {
             return;
         }
-        // The last argument below is true if a user is deploying or previewing a change. It is
-        // false if cluster.js has merely run again, as after an election. Existing services then
-        // keep the folders that are recorded for them.
+        // Without a change by a user, cluster.js has merely run again, as after an election.
+        // Existing services then keep the folders that are recorded for them.
         let has_unapplied_version =
             self.script_of(project).is_some_and(|script| script.applied != script.version);
-        self.share_folders(declaration, is_dry_run || has_unapplied_version);
+        let is_user_change = is_dry_run || has_unapplied_version;
+        self.share_folders(declaration, is_user_change);
     }
 
-    /// Lets the mount `files` keep the archive that it has in the service's `deployed_spec`, unless
-    /// the user has changed the files. A new archive would restart the service.
+    /// Avoids a needless restart of a service. The mount `files` is a local folder that is uploaded
+    /// as an archive (`packed`), and a new archive restarts the service. So this puts the archive
+    /// from `deployed_spec` back into `files`, unless the user has changed the folder.
     fn reuse_deployed_content(
         &self,
         project: &ProjectName,
@@ -92,10 +93,10 @@ impl State {
         let deployed = deployed_spec.and_then(|spec| same_mount_in(spec, files));
         let has_volume = files.volume.as_ref().is_some_and(|volume| self.volume(volume).is_some());
 
-        // `packed` is the mount's archive. A mount without `location_in_volume` comes from an
-        // earlier release. Its volume is filled only once, when it is created, so ignore new
-        // uploads.
-        if has_volume && files.location_in_volume.is_none() {
+        // An earlier release filled a volume only once, when creating it. So ignore new uploads for
+        // the mounts of that release.
+        let is_legacy_mount = files.location_in_volume.is_none();
+        if has_volume && is_legacy_mount {
             files.packed = deployed.and_then(|deployed| deployed.packed);
             return;
         }
@@ -109,9 +110,9 @@ impl State {
         // The fingerprint ignores modification times, which change the archive at each checkout.
         let has_same_content =
             files.fingerprint.is_some() && files.fingerprint == deployed.fingerprint;
-        // A user may also apply from a computer that lacks the folder, once a volume has its files.
-        // Keep the archive then too, unless a node is holding back changes from the last upload. In
-        // that case, applying without the folder is how the user cancels that upload.
+        // The user's computer may lack the folder, whose files are then only in the volume. That is
+        // no change either. The exception: if a node has not yet applied all of the last upload,
+        // leaving out the folder cancels that upload.
         let is_only_in_volume = has_volume && files.packed.is_none();
         if has_same_content || (is_only_in_volume && !self.can_cancel_upload(project, files)) {
             reuse_archive(files, deployed);
@@ -236,7 +237,7 @@ impl State {
     ) -> Vec<VolumeMerge> {
         let mounts = || declaration.services.values().flat_map(local_files);
         // The paths that may have a volume already, each with whether it is a single file.
-        let is_file_by_path = self.paths_that_may_have_volumes(project, declaration);
+        let candidate_paths = self.paths_that_may_have_volumes(project, declaration);
 
         // A volume is merged if no declared service uses it, and its path lies in a declared
         // volume.
@@ -246,14 +247,15 @@ impl State {
             if declaration.services.values().any(|spec| uses(spec, &from)) {
                 return None;
             }
-            // Find the outer volume. Its `root` is the path that it stores, like `./data`.
-            let (into, root) = mounts().find_map(|files| {
+            // Find the declared volume that contains `path`, and the path that it stores, like
+            // `./data`.
+            let (outer_volume, outer_path) = mounts().find_map(|files| {
                 let location =
                     files.location_in_volume.as_ref().filter(|it| contains(&it.root, path))?;
                 Some((files.volume.clone()?, &location.root))
             })?;
             // For `./data/db` inside `./data`, this is `db`.
-            let relative_path = below(root, path);
+            let relative_path = below(outer_path, path);
 
             // The volume of a single file holds that file under its name, so it goes into the
             // parent folder.
@@ -262,9 +264,9 @@ impl State {
             } else {
                 relative_path
             };
-            Some(VolumeMerge { from, from_number, into, subpath: subpath.to_owned() })
+            Some(VolumeMerge { from, from_number, into: outer_volume, subpath: subpath.to_owned() })
         };
-        is_file_by_path.iter().filter_map(merge_for).collect()
+        candidate_paths.iter().filter_map(merge_for).collect()
     }
 
     /// Checks that applying `declaration` would not require data to move to another node, which
@@ -319,11 +321,11 @@ impl State {
         merge: &VolumeMerge,
         volume_nodes: &BTreeMap<&str, NodeId>,
     ) -> Result<NodeId, String> {
-        let VolumeMerge { from, into, subpath: below, .. } = merge;
+        let VolumeMerge { from, into, subpath, .. } = merge;
         let inner = project.short_name(from);
         let outer = project.short_name(into);
         let merge_text =
-            format!("the volume `{inner}` becomes the folder /{below} of the volume `{outer}`");
+            format!("the volume `{inner}` becomes the folder /{subpath} of the volume `{outer}`");
 
         // Despite its name, `backups` holds all options of volumes.
         let inner_has_options = declaration.backups.as_ref().is_some_and(|options| {
@@ -349,8 +351,8 @@ impl State {
         Ok(inner_node)
     }
 
-    /// Checks that the volumes of the service `name` are all on one node, if the service is bound
-    /// to a node in one of two ways that the user may not expect:
+    /// Checks that the volumes of the service `name` are all on one node, and assigns new volumes
+    /// to that node where necessary. Only two cases are handled here:
     ///
     /// - It mounts a project path like `./data`, which is stored in a volume.
     /// - An update adds a volume at a path where the old container has stored files. These are
@@ -383,24 +385,26 @@ impl State {
         }
 
         // The service must run on the old container's node, or else on that of its first volume.
-        let placed_volumes =
-            || spec.stateful_mounts().filter_map(|data| Some((data, *volume_nodes.get(data)?)));
+        let placed_volumes = || {
+            spec.stateful_mounts().filter_map(|volume| Some((volume, *volume_nodes.get(volume)?)))
+        };
         let first_volume_node = placed_volumes().next().map(|(_, node)| node);
         let Some(service_node) = old_container_node.or(first_volume_node) else { return Ok(()) };
 
-        if let Some((data, other_node)) = placed_volumes().find(|(_, node)| *node != service_node) {
+        if let Some((volume, other_node)) = placed_volumes().find(|(_, node)| *node != service_node)
+        {
             let name = project.short_name(name);
-            let data = project.short_name(data);
+            let volume = project.short_name(volume);
             let service_node = self.volume_node_label(service_node);
             let other_node = self.volume_node_label(other_node);
             return Err(format!(
-                "service `{name}` has data on {service_node}, but its volume `{data}` is on {other_node}: \
+                "service `{name}` has data on {service_node}, but its volume `{volume}` is on {other_node}: \
                  `disco volume move` brings them to one node. A file or folder beside \
                  cluster.js needs no volume if all services mount it with `:ro`"
             ));
         }
         if old_container_node.is_some() {
-            volume_nodes.extend(spec.stateful_mounts().map(|data| (data, service_node)));
+            volume_nodes.extend(spec.stateful_mounts().map(|volume| (volume, service_node)));
         }
         Ok(())
     }
@@ -592,7 +596,8 @@ fn counts_as_restart_upload(
     service: Option<&ServiceRecord>,
     origin: &VersionOrigin,
 ) -> bool {
-    if files.packed.is_none() {
+    let has_upload = files.packed.is_some();
+    if !has_upload {
         return false;
     }
     let deployed = service.and_then(|service| same_mount_in(service.spec(), files));

@@ -117,9 +117,9 @@ impl State {
             });
         };
 
-        // A host path that exists on every node needs no copy. For such a path, the second call
-        // assigns its record to `to`, which must be online, and returns true.
-        if self.is_present(to) && self.reassign_node_local_path(name, to) {
+        // A host path that exists on every node needs no copy, so only its record is reassigned.
+        let was_reassigned = self.is_present(to) && self.reassign_node_local_path(name, to);
+        if was_reassigned {
             return CommandOutcome::Done;
         }
         if to != from
@@ -132,7 +132,8 @@ impl State {
         if self.used_together(name).iter().any(|member| self.disk_of(member).is_some()) {
             return self.disk_move(name, to);
         }
-        if self.mirrored_by_name(name).is_ok() {
+        let is_mirrored = self.mirrored_by_name(name).is_ok();
+        if is_mirrored {
             let becomes_writer = true;
             return self.move_mirror(name, to, becomes_writer);
         }
@@ -205,9 +206,8 @@ impl State {
     /// repository for the transfer. Returns this volume's entry for the record of the move.
     fn prepare_move_target(&mut self, name: String, old: VolumeRecord, to: NodeId) -> MovingVolume {
         let now = self.stamp_ms;
-        // `is_filled` says that a volume has data. It can be set now, because no service sees this
-        // volume before the data has arrived. It stays unset in a cluster whose release lacks the
-        // flag.
+        // Mark the volume as having data in advance. No service sees it before the data has
+        // arrived.
         let is_filled = self.filled_flag_if_supported();
         let old_number = old.number;
 

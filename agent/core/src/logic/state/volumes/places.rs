@@ -120,8 +120,8 @@ impl State {
                     let has_disk_quota = || node.offer().configured.disk.is_some();
                     !is_volunteer(node) && !has_disk_quota()
                 };
-                let backup_nodes = self.nodes.values().filter(can_store_backups);
-                (backup_nodes.count() < 2).then_some(folder)
+                let has_second_node = self.nodes.values().filter(can_store_backups).count() >= 2;
+                if has_second_node { None } else { Some(folder) }
             }
         }
     }
@@ -139,9 +139,8 @@ impl State {
             let new_location = options
                 .and_then(BackupOptions::external_storage)
                 .or_else(|| self.inherited_backup_location(project, options, first_options));
-            if self.allows(kinds::PLACES)
-                && new_location != self.backup_location_with_options(project, options)
-            {
+            let current_location = || self.backup_location_with_options(project, options);
+            if self.allows(kinds::PLACES) && new_location != current_location() {
                 projects.push(project.to_string());
                 location = new_location;
             }

@@ -184,11 +184,12 @@ impl State {
         let mut descriptions = Vec::new();
         let mut total_bytes = 0;
         for text in current.chain(replaced) {
-            // Stop only after one more entry than fits. The caller cuts the list to length.
-            let is_over_limit = total_bytes > EVENT_TEXT_BYTES_MAX;
+            // Add one more entry after the text has become too long. The caller cuts the list to
+            // length.
+            let was_already_too_long = total_bytes > EVENT_TEXT_BYTES_MAX;
             total_bytes += text.len();
             descriptions.push(text);
-            if is_over_limit {
+            if was_already_too_long {
                 break;
             }
         }
@@ -205,8 +206,8 @@ impl State {
         if let Some(volume) = self.mirrors_on(node).next() {
             return Some(format!("{name} has the mirror of the volume {volume}"));
         }
-        // Backups of data that exists nowhere else: either the volume has suddenly lost most of its
-        // files since, or it was removed.
+        // Backups of data that exists nowhere else, because the volume was removed, or lost most of
+        // its files after the backup was made.
         if let Some(repository) = self.irreplaceable_backups_on(node).next() {
             let volume = repository.volume_name();
             let has_volume_lost_data = repository.last_before_data_loss.is_some();

@@ -78,13 +78,13 @@ impl State {
     fn newest_verified_ms_in(&self, repository: &Repository) -> Option<u64> {
         let newest = repository.newest.as_ref()?;
 
-        // A backup normally reads back the files (restic's packs) that it has just added. Since the
-        // release `PLACES`, that counts as verifying it, unless some read in this repository has
-        // failed. `unverified_ms` holds the times of such failures.
+        // A backup normally reads back the files (restic's packs) that it has just added. That
+        // verifies the backup, unless some read in this repository has failed. Older releases lack
+        // this rule.
         let has_read_new_packs = newest.details.unwrap_or_default().has_verified_packs;
         let has_failed_read = repository.unverified_ms.is_some();
-        let is_newer_release = self.allows(kinds::PLACES);
-        if is_newer_release && has_read_new_packs && !has_failed_read {
+        let is_cluster_upgraded = self.allows(kinds::PLACES);
+        if is_cluster_upgraded && has_read_new_packs && !has_failed_read {
             return Some(newest.at_ms);
         }
 
@@ -122,8 +122,8 @@ impl State {
         Protected { times_ms, all_until_ms: self.protected_until_ms(volume) }
     }
 
-    /// Returns the times of five backups of the volume, which may coincide. The newest backup alone
-    /// is not enough for a restore, because it may be unusable. In order:
+    /// Returns the times of five backups of the volume that must be kept, because the newest alone
+    /// may be unusable for a restore. They may coincide:
     /// - the newest of all;
     /// - the newest in an undamaged repository;
     /// - the newest that holds the volume's current data;
@@ -180,7 +180,8 @@ impl State {
         if self.must_stay_untouched(number, repository) {
             return Vec::new();
         }
-        // Spare the backups that a restore may need, such as the volume's newest.
+        // Spare the backups that a restore may need. A volume can have several repositories, so its
+        // newest backup may be in another one.
         let protected = self.protected_backups(repository.volume);
         let deletable: Vec<BackupRef> =
             repository.listed().filter(|backup| !protected.has(backup)).collect();
@@ -196,8 +197,8 @@ impl State {
         if repository.damaged_ms.is_some() {
             return Vec::new();
         }
-        let newest_ms = repository.at_ms();
-        deletable.into_iter().filter(|backup| Some(backup.at_ms) != newest_ms).collect()
+        let newest_here_ms = repository.at_ms();
+        deletable.into_iter().filter(|backup| Some(backup.at_ms) != newest_here_ms).collect()
     }
 
     /// Expires the volume's backups that are older than `keep`. This runs only after a new backup,
@@ -356,8 +357,7 @@ impl State {
         let last_good = repository.listed().filter(is_before_trouble).last();
 
         Retention {
-            // Delete these single snapshots. They come from a frequent schedule, of whose older
-            // backups only one per hour or day is kept.
+            // Delete these single snapshots. They are surplus backups of a frequent schedule.
             thinned: self.thinned_snapshots_to_delete(repository),
             // Delete the expired snapshots: this one and all older ones. The next two fields are
             // exceptions.

@@ -81,8 +81,10 @@ impl State {
             return;
         };
         // Begin with all rounds except the recent, the hourly and the daily ones.
-        let mut expendable: BTreeSet<u64> = rounds(repository).collect();
-        expendable = &expendable - &rounds_to_keep(&expendable, self.stamp_ms);
+        let mut expendable = {
+            let all_rounds: BTreeSet<u64> = rounds(repository).collect();
+            &all_rounds - &rounds_to_keep(&all_rounds, self.stamp_ms)
+        };
 
         // One volume may have to keep its backup of a round, for example because it preceded an
         // update. Then the volumes that were backed up with it keep that round too, so that they
@@ -97,10 +99,10 @@ impl State {
         }
 
         let Some(repository) = self.repository_mut(number) else { return };
-        let is_spare =
+        let is_expendable =
             |backup: &mut BackupRef| backup.round_ms.is_some_and(|ms| expendable.contains(&ms));
         let thinned =
-            repository.older_backups.extract_if(.., is_spare).map(|backup| backup.snapshot());
+            repository.older_backups.extract_if(.., is_expendable).map(|backup| backup.snapshot());
         repository.thinned_snapshots = Some(thinned.collect());
         // Delete only these snapshots, and none for their age.
         let expired_up_to = None;

@@ -284,11 +284,10 @@ impl State {
         // removed volume. The caller must pass the same, so that nobody else gets a half-filled
         // volume.
         let is_filled_by_other_transfer = volume.import != import;
-        // A move between nodes also fills volumes in the trash. Each `part` of the move has the
-        // number of one such volume in `new`.
+        // A move between nodes also fills its new volumes in the trash.
         let is_target_of_move = self
             .moving()
-            .is_some_and(|moving| moving.volumes.iter().any(|part| part.new == number));
+            .is_some_and(|moving| moving.volumes.iter().any(|moved| moved.new == number));
         if is_filled_by_other_transfer || is_target_of_move {
             let reason = format!("the import of volume {name} has not ended: import it again");
             return Err(CommandOutcome::refused("stale", reason));
@@ -387,11 +386,11 @@ impl State {
         self.ensure_project_exists(&project)?;
 
         let since_ms = self.stamp_ms;
-        // `is_filled` says that a volume has data. It can be set now, because no service sees this
-        // volume before the data has arrived. It stays unset in a cluster whose release lacks the
-        // flag.
+        // Mark the volume as having data in advance. No service sees it before the data has
+        // arrived.
         let is_filled = self.filled_flag_if_supported();
         let volumes = self.volumes.get_or_insert_default();
+        // The limit applies separately to the volumes in use and to those in the trash.
         if volumes.by_name.len().max(volumes.trashed.len()) >= volumes_max {
             return Err(CommandOutcome::refused("limit", self.too_many_volumes()));
         }

@@ -108,8 +108,8 @@ impl State {
             }
             RepositoryLocation::Node(node)
         } else {
-            // Use the project's bucket or folder, or else another node. The last resort is the node
-            // that has the volume itself. A backup there still protects against a bad update.
+            // Use the project's bucket or folder, or else another node. Where it is allowed, the
+            // last resort is the volume's own node, which still protects against a bad update.
             let configured_location = self.configured_backup_location(name);
             let Some(location) = self.backup_location_or_own_node(configured_location, volume)
             else {
@@ -120,10 +120,7 @@ impl State {
             location
         };
 
-        // The number of repositories is limited. `has_repository_for` is true if the volume has one
-        // at this location, and also if the limit allows creating one.
-        let exists_or_can_be_created = self.has_repository_for(volume, &location);
-        if !exists_or_can_be_created {
+        if !self.has_repository_for(volume, &location) {
             let repositories_max = self.capacity().repositories;
             let reason =
                 format!("there are backups in {repositories_max} places, the most a cluster keeps");
@@ -138,9 +135,9 @@ impl State {
     /// `group_position` is a pair: the number of the group's first volume, which identifies the
     /// group, and this volume's index in the order of backups.
     ///
-    /// Of a frequent schedule's backups, only some are kept in the long run. For such a backup,
-    /// `round_ms` is the time of the scheduled run. The whole group gets the same time, so that its
-    /// backups are kept or deleted together.
+    /// `round_ms` is the time of the scheduled run, if the schedule is so frequent that most of its
+    /// backups are deleted early. The whole group gets the same time, so that its backups are kept
+    /// or deleted together.
     fn request_backup_of_member(
         &mut self,
         name: &str,
@@ -155,8 +152,6 @@ impl State {
         let Some(location) = self.backup_location_or_own_node(configured_location, volume) else {
             return;
         };
-        // `has_repository_for` is true if the location has a repository for the volume, or if the
-        // cluster's limit allows creating one.
         if !has_manual_request && self.has_repository_for(volume, &location) {
             let is_automatic = true;
             self.mark_backup_due(name, volume, location, is_automatic, group_position, round_ms);
@@ -231,25 +226,23 @@ impl State {
         // too.
         let may_be_thinned = round_ms.is_some() && self.may_thin_next_backup(volume.number);
         let now = self.stamp_ms;
-        let existing = self.writable_repository(volume, &location);
+        let existing_number = self.writable_repository(volume, &location);
         // Failures are counted for the volume, so the count carries over to another repository.
         let failures = self.last_attempted_repository(volume).map_or(0, |last| last.failures);
         let new = self.new_repository(name, volume.number, location);
 
         // A new repository gets the next number from the counter `last`.
         let volumes = self.volumes.get_or_insert_default();
-        let number = existing.unwrap_or_else(|| {
+        let number = existing_number.unwrap_or_else(|| {
             volumes.last += 1;
             volumes.last
         });
 
         // Cancel pending backups into the volume's other repositories, because their nodes may be
         // lost or full. Those that have no backup yet are deleted.
-        for (_, other) in volumes
-            .repositories
-            .iter_mut()
-            .filter(|(other, repository)| repository.volume == volume.number && **other != number)
-        {
+        for (_, other) in volumes.repositories.iter_mut().filter(|(other_number, other)| {
+            other.volume == volume.number && **other_number != number
+        }) {
             other.is_due = false;
             other.is_obsolete |= other.newest.is_none();
         }
@@ -259,19 +252,24 @@ impl State {
         repository.changed_ms = now;
         repository.is_automatic = is_automatic;
         repository.failures = failures;
+        // Forget whether the last attempt ran out of disk space.
         repository.is_full = false;
         repository.group_position = group_position;
         repository.due_round_ms = if may_be_thinned { round_ms } else { None };
         repository.problem.clear();
     }
 
-    /// Returns the record for a new, empty repository at `location`, for the volume with this
-    /// `name` and the number `volume`.
+    /// Returns the record for a new, empty repository of a volume at `location`.
     ///
     /// A repository has a name of its own, from which its password is derived. Usually that is the
     /// volume's name.
-    fn new_repository(&self, name: &str, volume: u64, location: RepositoryLocation) -> Repository {
-        let repository_name = self.name_for_new_repository(name, volume);
+    fn new_repository(
+        &self,
+        volume_name: &str,
+        volume_number: u64,
+        location: RepositoryLocation,
+    ) -> Repository {
+        let repository_name = self.name_for_new_repository(volume_name, volume_number);
 
         // Repositories with the same name have the same password. If the user has confirmed saving
         // the password of any of them, copy that flag.
@@ -280,37 +278,37 @@ impl State {
             .filter(|(_, repository)| repository.name == repository_name)
             .find_map(|(_, repository)| repository.is_password_saved);
 
-        // `owner` is the volume's name. It is stored only if it differs from the repository's name,
-        // as it does for a bind mount or a renamed volume.
-        let owner = if repository_name == name { None } else { Some(name.to_owned()) };
+        // The two names differ for a renamed volume, and for a bind mount, whose name is a path.
+        // Only then is the volume's name stored, in `owner`.
+        let owner =
+            if repository_name == volume_name { None } else { Some(volume_name.to_owned()) };
         Repository {
             is_password_saved,
             owner,
-            ..Repository::new(volume, &repository_name, location, self.stamp_ms)
+            ..Repository::new(volume_number, &repository_name, location, self.stamp_ms)
         }
     }
 
-    /// Returns the name for a new repository of the volume `name`, which is usually the volume's
-    /// own name.
-    fn name_for_new_repository(&self, name: &str, volume: u64) -> String {
+    /// Returns the name for a new repository of a volume. Usually that is the volume's own name.
+    fn name_for_new_repository(&self, volume_name: &str, volume_number: u64) -> String {
         // A bind mount is named by its path. A path does not include the project, and may have
         // characters that S3 object names cannot. So use the project and a hash of the path.
-        if name.starts_with('/') {
-            let hashed_name = format!("folder.{:x}", fingerprint(name.as_bytes()));
-            return self.project_of_volume(name).full_name(&hashed_name);
+        if volume_name.starts_with('/') {
+            let hashed_name = format!("folder.{:x}", fingerprint(volume_name.as_bytes()));
+            return self.project_of_volume(volume_name).full_name(&hashed_name);
         }
 
         // Each repository is encrypted with a password that is derived from its name. A renamed
         // volume reuses its current repository's name, so that the password stays the same.
-        if let Some((number, _)) = self.current_backup(volume)
+        if let Some((number, _)) = self.current_backup(volume_number)
             && let Some(current) = self.repository(number)
         {
-            // A rename keeps the repository's name, and stores the volume's new name in `owner`.
+            // `owner` is set only if the volume's name differs from the repository's.
             let was_volume_renamed = current.owner.is_some();
             if was_volume_renamed {
                 return current.name.clone();
             }
         }
-        name.to_owned()
+        volume_name.to_owned()
     }
 }

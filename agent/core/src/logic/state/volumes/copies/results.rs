@@ -145,11 +145,10 @@ impl State {
         let Some((name, volume)) = self.volume_by_number(damaged.volume) else { return };
         let (name, volume) = (name.to_owned(), volume.clone());
 
-        // Repeat the original request, including its place in the order of related volumes'
-        // backups. `has_repository_for` checks that the cluster's limit allows another repository.
+        // Repeat the original request. Volumes that are used together are backed up in a fixed
+        // order, and `group_position` keeps this volume's turn.
         let Repository { location, is_automatic, group_position, .. } = damaged;
-        let can_get_repository = self.has_repository_for(&volume, &location);
-        if can_get_repository {
+        if self.has_repository_for(&volume, &location) {
             // `None`: the retry is not part of a scheduled run.
             self.mark_backup_due(&name, &volume, location, is_automatic, group_position, None);
         }
@@ -214,9 +213,8 @@ impl State {
             return;
         }
 
-        // Ask restic to prune the partial data of the failed backup, but not in a damaged
-        // repository. The second argument would name the newest snapshot to delete, and there is
-        // none.
+        // Ask restic to prune the partial data of the failed backup. `None` means that no complete
+        // backup expires. A damaged repository is never changed.
         let is_damaged = repository.damaged_ms.is_some();
         if supports_pruning && !is_damaged {
             ask_for_pruning(repository, None);
@@ -234,17 +232,18 @@ impl State {
 
 /// Makes `backup` the repository's newest backup, and ends the request for it.
 fn add_newest_backup(repository: &mut Repository, backup: BackupRecord, now_ms: u64) {
-    // A request sets `changed_ms`. A request that came after this backup began asks for newer
-    // data, so it stays due.
-    let was_requested_again = backup.at_ms < repository.changed_ms;
+    // While a backup is due, `changed_ms` is the time of the request. A request that came after
+    // this backup began asks for newer data, so it stays due.
+    let requested_ms = repository.changed_ms;
+    let was_requested_again = backup.at_ms < requested_ms;
     if !was_requested_again {
         repository.is_due = false;
     }
     move_newest_to_older_backups(repository);
 
     repository.newest = Some(backup);
-    // If a frequent schedule has requested this backup, keep the time of that run. It decides later
-    // which backups are thinned out.
+    // A "round" is one run of a frequent schedule. The round that requested this backup decides
+    // later whether the backup is deleted early.
     repository.newest_round_ms = repository.due_round_ms;
     repository.changed_ms = now_ms;
     repository.failures = 0;
@@ -277,7 +276,7 @@ fn record_verification(repository: &mut Repository, backup: &BackupRecord, verif
         record_failed_read(repository, backup.at_ms);
         return;
     }
-    // The job has read all slices that the timetable lists up to this time.
+    // The job has read every slice that was scheduled to be read by `until_ms`.
     if let Some(until_ms) = details.read_until_ms {
         record_read_slice(repository, until_ms, verify_period_ms);
     }

@@ -396,13 +396,17 @@ impl State {
         if !self.is_lost(old.node) {
             return Some("its node is back, with newer data");
         }
-        if self.volume_backup_options(&new.name).restore_after_ms.is_none() {
+        let has_on_loss_option = self.volume_backup_options(&new.name).restore_after_ms.is_some();
+        if !has_on_loss_option {
             return Some("it has no `on_loss` any more");
         }
         if !self.nodes.get(&new.record.node).is_some_and(|node| self.takes_tasks(node)) {
             return Some("the new node takes no tasks");
         }
-        if source.together.iter().any(|member| self.trashed_volume(*member).is_err()) {
+        // The volumes that are restored together wait in the trash until all are filled.
+        let has_other_restore_failed =
+            source.together.iter().any(|member| self.trashed_volume(*member).is_err());
+        if has_other_restore_failed {
             return Some("another volume of its services has failed");
         }
         if self.trashed_volumes().count() >= self.capacity().volumes {

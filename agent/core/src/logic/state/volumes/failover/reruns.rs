@@ -110,15 +110,16 @@ impl State {
             return None;
         }
         let needs_attempt = match service.rollout {
+            // No update is under way, so the attempt can begin.
             Rollout::Done => true,
             // An update is under way. If its migration command is still pending, that will cover
             // the restored data too. If the command has already run, it must run again now. A
             // service without such a command waits until the update has ended.
             Rollout::InProgress => {
-                let has_migration = service.spec().migration_command.is_some();
+                let has_migration_command = service.spec().migration_command.is_some();
                 // `migration` is set until the command has succeeded.
                 let is_migration_pending = service.migration.is_some();
-                has_migration && !is_migration_pending
+                has_migration_command && !is_migration_pending
             }
             Rollout::Stopped(_) => Self::may_rerun_after_failed_update(service, &rerun),
         };

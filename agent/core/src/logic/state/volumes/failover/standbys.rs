@@ -129,11 +129,11 @@ impl State {
     /// Returns the services whose images this node keeps, so that it can start them quickly after a
     /// failover.
     ///
-    /// Take the volumes that have a standby on this node. The result has the services that mount
-    /// one of them, and the stateless services of the same project that depend on one.
+    /// These are the services that mount a volume with a standby on this node, and the stateless
+    /// services of the same project that depend on such a volume.
     pub fn standby_services(&self, node: &NodeRecord) -> Vec<&ServiceRecord> {
-        // A standby may be moving between nodes. `node` is then its new node, and `active()` is the
-        // old standby, which takes over until the new one is ready. Both nodes need the images.
+        // While a standby moves, `standby.node` is its new node, and `standby.active().node` is the
+        // old one, which a failover would still use. Both nodes need the images.
         let standbys_here = self
             .standbys()
             .filter(|(_, standby)| [standby.node, standby.active().node].contains(&node.id));
@@ -210,15 +210,13 @@ impl State {
         // could send this one back to a node on which it has failed. So after a failure, pin it to
         // its new node. Releases before `STACK_FAILOVER` lack this flag.
         let is_pinned = (self.allows(kinds::STACK_FAILOVER) && has_failed).then_some(true);
-        // Remove the old standby from the state. `previous` is that standby if a failover could use
-        // it.
-        let previous = self.take_usable_standby(volume);
+        let usable_standby = self.take_usable_standby(volume);
 
         let volumes = self.volumes.get_or_insert_default();
-        let standby = match previous {
+        let standby = match usable_standby {
             // The node already has a usable standby, so reuse it.
-            Some(previous) if previous.node == node => StandbyVolume { is_pinned, ..previous },
-            previous => {
+            Some(usable) if usable.node == node => StandbyVolume { is_pinned, ..usable },
+            on_other_node => {
                 // A new standby gets the next free volume number.
                 volumes.last += 1;
                 StandbyVolume {
@@ -230,7 +228,7 @@ impl State {
                     problem: String::new(),
                     changed_ms: self.stamp_ms,
                     images: None,
-                    previous: previous.map(Box::new),
+                    previous: on_other_node.map(Box::new),
                     is_pinned,
                 }
             }
@@ -241,20 +239,20 @@ impl State {
     /// Removes the volume's standbys from the state, so that the caller can set up a new one.
     /// Returns the one that a failover could still use, if any, and deletes the others.
     ///
-    /// There are two standbys while one is moving to another node. The old one is dropped as soon
-    /// as the new one has unpacked a backup, so at most one is usable.
+    /// A volume has two standbys during a move, but never two usable ones: the old one is dropped
+    /// as soon as the new one becomes usable.
     fn take_usable_standby(&mut self, volume: u64) -> Option<StandbyVolume> {
         // Releases before `STACK_FAILOVER` keep no old standby while a new one is prepared.
         let may_keep = self.allows(kinds::STACK_FAILOVER);
         let mut usable = None;
-        for old in self.take_standbys(volume) {
-            let is_usable = old.snapshot.is_some()
-                && old.problem.is_empty()
-                && self.nodes.get(&old.node).is_some_and(|node| self.takes_tasks(node));
+        for standby in self.take_standbys(volume) {
+            let is_usable = standby.snapshot.is_some()
+                && standby.problem.is_empty()
+                && self.nodes.get(&standby.node).is_some_and(|node| self.takes_tasks(node));
             if may_keep && is_usable {
-                usable = Some(old);
+                usable = Some(standby);
             } else {
-                self.delete_standby(old);
+                self.delete_standby(standby);
             }
         }
         usable

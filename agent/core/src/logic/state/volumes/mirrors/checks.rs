@@ -12,9 +12,9 @@ impl State {
     /// data has yet to be compared with its mirror. A bug in release 88f832cc may have damaged
     /// either copy, and resizing would overwrite the mirror's.
     ///
-    /// The check runs before the change is written to the Raft log, not when the log entry is
-    /// applied. There, a manager with an earlier release would accept what this one refuses, and
-    /// their states would differ.
+    /// The check runs before the change is written to the Raft log. If it ran when the entry is
+    /// applied, managers with an earlier release would accept what newer ones refuse, and their
+    /// states would differ.
     ///
     /// # Errors
     /// Returns a message that names the volume.
@@ -77,8 +77,8 @@ impl State {
     }
 
     /// Checks that no service of the declaration mixes volumes with and without a mirror. After a
-    /// failover, such a service would have its data on two nodes. The volumes must already have
-    /// their full names.
+    /// failover, such a service would have its data on two nodes. The volume names in `declaration`
+    /// must already include their project.
     ///
     /// # Errors
     /// Returns a message that names each such service.

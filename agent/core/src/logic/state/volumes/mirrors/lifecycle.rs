@@ -55,13 +55,12 @@ impl State {
             generation: last_generation + 1,
             bytes,
             mirror: None,
-            // `pairing` identifies the combination of the volume's node and its mirror node. A new
-            // value makes DRBD copy the whole volume.
+            // This number changes with each new pair of nodes, which makes DRBD copy the whole
+            // volume. The new generation serves as an unused value.
             pairing: last_generation + 1,
-            // This gets a value once the mirror is in sync.
+            // The mirror is not in sync yet.
             synced_attachment: None,
-            // This gets a value if the volume's node is allowed to go on writing without the
-            // mirror.
+            // The volume's node has no permission yet to write without the mirror.
             released: None,
             behind_since_ms: None,
             is_moving: false,
@@ -111,16 +110,16 @@ impl State {
         let Some(record) = self.mirror_record(number) else { return };
         // `former_mirrors` are earlier mirror nodes that have yet to delete their files.
         let is_removed = |node: &NodeId| !self.nodes.contains_key(node);
-        let names_removed_node = record.mirror.iter().chain(&record.former_mirrors).any(is_removed);
+        let refers_to_removed_node =
+            record.mirror.iter().chain(&record.former_mirrors).any(is_removed);
         let are_files_deleted = record.former_mirrors.is_empty();
         let is_volume_deleted = self.mirrored_volume(number).is_none();
         // A mirror cannot be resized. If its size changes, it ends, and a new mirror begins.
         let is_wanted = self.declared_mirror_size(number) == Some(record.bytes);
 
-        // The first matching arm wins. A removed node matters in every stage, and a deleted volume
-        // in every stage except `Off`.
+        // The order of the arms matters: removed nodes are forgotten first, in every stage.
         match record.stage {
-            _ if names_removed_node => self.forget_removed_mirror_nodes(number),
+            _ if refers_to_removed_node => self.forget_removed_mirror_nodes(number),
             MirrorStage::Postponed if !is_wanted => self.cancel_postponed_mirror(number),
             MirrorStage::Off => {
                 if is_volume_deleted && are_files_deleted {
@@ -130,9 +129,9 @@ impl State {
             }
             _ if is_volume_deleted => self.end_mirror_of_deleted_volume(number),
             MirrorStage::Starting | MirrorStage::Active if !is_wanted => {
-                // A bug in an old release may have damaged either copy, so the two are compared
-                // once. Until that is done for all volumes that are used together, keep the mirror:
-                // it may be the only undamaged copy.
+                // The two copies may still have to be compared, because a bug in an old release may
+                // have damaged either. Keep the mirror until that is done for all volumes that are
+                // used together: it may be the only undamaged copy.
                 if self.group_awaits_comparison(number) {
                     return;
                 }

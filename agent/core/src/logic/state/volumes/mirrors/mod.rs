@@ -158,9 +158,9 @@ impl State {
         let mirrors = self.volumes.as_mut().and_then(|volumes| volumes.mirrors.as_mut());
         let Some(record) = mirrors.and_then(|mirrors| mirrors.get_mut(&number)) else { return };
         let was_in_sync = is_in_sync(record);
-        // The two copies may be undergoing a comparison, which looks for damage. `differs` says
-        // that it has already found some.
-        let was_being_compared = record.comparison.is_some() && !record.differs();
+        // A comparison of the two copies looks for damage. It has its answer once it has found a
+        // difference.
+        let was_looking_for_damage = record.comparison.is_some() && !record.differs();
         let old_pairing = record.pairing;
 
         record.generation += 1;
@@ -173,7 +173,7 @@ impl State {
         // `pairing` identifies the combination of writer and mirror. A new value makes DRBD
         // overwrite the whole mirror, so there is nothing left to compare.
         let needs_full_resync = record.pairing != old_pairing;
-        if was_being_compared && needs_full_resync {
+        if was_looking_for_damage && needs_full_resync {
             self.report_cancelled_comparison(number);
         }
     }

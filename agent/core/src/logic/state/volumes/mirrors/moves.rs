@@ -113,9 +113,9 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Checks that the mirrors of the volumes in `group` may move to the node `to`. The volumes
-    /// themselves are on the node `writer`. Moving a mirror discards its data, and copies
-    /// everything from the writer again.
+    /// Checks that the mirrors of `group`, volumes that are used together, may move to the node
+    /// `to`. The volumes themselves are on the node `writer`. Moving a mirror discards its data,
+    /// and copies everything from the writer again.
     ///
     /// # Errors
     /// Returns a message for the user if `to` is unsuitable, or if a mirror must stay for now.
@@ -135,9 +135,7 @@ impl State {
         if records().any(|record| Self::may_lose_undamaged_copy(record, to)) {
             return Err(self.reason_mirror_cannot_change(group[0]).into());
         }
-        // The new mirror needs a working writer to copy from. A writer counts as paused if DRBD is
-        // not running, if its data is in doubt, or if it is handing its role to a node other than
-        // `to`.
+        // The new mirror needs a working writer to copy from.
         if !self.is_present(writer) || records().any(|record| Self::is_writer_paused(record, to)) {
             return Err("no node writes to it now; `disco status` says why".into());
         }

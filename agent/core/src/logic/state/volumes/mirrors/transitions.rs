@@ -67,7 +67,9 @@ impl State {
                 record.stage == MirrorStage::Postponed
                     && self.check_can_start_mirroring(number).is_ok()
             }
+            // The setup of a mirror either succeeds, or is put off for lack of the kernel module.
             MirrorChange::Started | MirrorChange::Postpone => record.stage == MirrorStage::Starting,
+            // A mirror that is no longer wanted has been taken down.
             MirrorChange::Ended => record.stage == MirrorStage::Ending,
             // The mirror must be on another node than the volume.
             MirrorChange::Assign(node) => {
@@ -146,6 +148,7 @@ impl State {
 /// Sets the fields of `record` that the `change` concerns.
 fn update_record(record: &mut MirrorRecord, change: MirrorChange) {
     match change {
+        // The writer has lost contact with the mirror.
         MirrorChange::Alone(status_id) => let_writer_continue_alone(record, status_id),
         // The mirror is in sync. It gets a new `attachment_id` whenever it reopens its data file.
         // Store the ID, so that the leader can tell later whether that has happened.
@@ -168,7 +171,7 @@ fn update_record(record: &mut MirrorRecord, change: MirrorChange) {
         MirrorChange::Doubt => record.may_lack_writes = true,
         MirrorChange::Compared(comparison) => {
             // The two copies are compared from start to end, and `offset` is how far that has got.
-            // Drop the record once the end is reached without a difference.
+            // Forget the comparison once it reaches the end without a difference.
             let are_identical = comparison.offset >= record.bytes && comparison.differing == 0;
             record.comparison = if are_identical { None } else { Some(comparison) };
         }
