@@ -76,17 +76,14 @@ impl ClusterClock {
     /// Suppose that the marks have the timestamps 100 and 200. For 100, the result is when the
     /// first was applied. For 150, which has no mark, it is when the second was applied.
     fn monotonic_time_of(&self, stamp_ms: u64) -> u64 {
-        // Start with an estimate from the newest mark. It is the result if no mark is as late as
-        // `stamp_ms`.
+        // If `stamp_ms` is later than every mark, extrapolate from the newest mark.
         let newest = self.newest();
         let mut applied_at = newest.mono + stamp_ms.saturating_sub(newest.stamp_ms);
 
-        // Walk from the newest mark to older ones, to find the earliest that is not before
-        // `stamp_ms`.
+        // Otherwise, walk backwards to the mark at `stamp_ms`, or to the next one after it.
         for mark in self.marks.iter().rev().take_while(|mark| mark.stamp_ms >= stamp_ms) {
             applied_at = mark.mono;
-            // Stop at the first exact match, which is the newest one. There can be several, because
-            // a leader of an older release may give many entries the same timestamp.
+            // A leader of an older release may give many entries one timestamp. Use the newest.
             if mark.stamp_ms == stamp_ms {
                 break;
             }

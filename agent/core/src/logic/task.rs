@@ -343,13 +343,13 @@ impl SupervisedTask {
         // If this daemon saw the task running, its image is known to work. But a restarted daemon
         // also gets here for a task that it finds asleep. A crash of the machine may have damaged
         // that task's image, so it is checked again on waking.
-        let is_image_intact = self.runs();
-        self.phase = TaskPhase::Asleep { has_image: is_image_intact };
-        // This flag makes the task be reported as running while it sleeps.
+        let was_seen_running = self.runs();
+        self.phase = TaskPhase::Asleep { has_image: was_seen_running };
+        // Reports use this flag to show a sleeping task as running.
         self.has_slept = true;
         self.recent_restarts = 0;
 
-        // Forget the ended process, including any initialization of a volume (`first_start`).
+        // Forget everything about the ended process.
         self.pid = 0;
         self.paused = Some(false);
         self.exit = None;

@@ -367,18 +367,18 @@ fn lost_node_problem(input: &PlanInput, node: &NodeRecord) -> Problem {
     let was_launched = input.state.instance_of(node.id).is_some();
     let kept_because = if was_launched { input.state.describe_data_on(node.id) } else { None };
 
-    // A full disk may have stopped only the daemon. The node's services would still be writing,
-    // so do not suggest restoring their volumes elsewhere.
+    // If the node last reported a full disk, perhaps only its daemon has stopped. Its services
+    // would still be writing, so do not suggest restoring their volumes elsewhere.
     let is_disk_full =
         input.observed.conditions.of(node.id).iter().any(NodeCondition::is_system_disk_full);
     let restorable =
         if is_disk_full { None } else { volumes::on_loss::restorable_volume(input, node.id) };
-    let (copied_volume, copy_age_ms) = restorable.unzip();
+    let (backed_up_volume, backup_age_ms) = restorable.unzip();
     Problem::NodeLost {
         node: node.name.clone(),
         why: node.lost_reason.clone(),
-        copied_volume,
-        copy_age_ms,
+        copied_volume: backed_up_volume,
+        copy_age_ms: backup_age_ms,
         kept_because,
     }
 }

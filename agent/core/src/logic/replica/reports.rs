@@ -55,8 +55,7 @@ impl ReportRateLimits {
     /// counts it against the node's rate limit. Updates of a node's address or size have an
     /// additional, lower limit. Commands that do not come from reports are always allowed.
     pub(super) fn take(&mut self, command: &Command, now: u64) -> bool {
-        // Find the node whose report has caused the command. Only `NodeUpdate` is special; all
-        // other listed commands are treated alike.
+        // Find the node whose report has caused the command.
         let (node, is_node_update) = match command {
             Command::TaskSeen { node, .. }
             | Command::NodeCertificateStatus { node, .. }
@@ -69,8 +68,8 @@ impl ReportRateLimits {
             | Command::NodeHostname { node, .. }
             | Command::NodeShutdown { node, .. }
             | Command::NodeBoot { node, .. }
-            | Command::NodeArchitecture { node, .. } => (*node, false),
-            Command::Volume(VolumeChange::Zone { node, .. })
+            | Command::NodeArchitecture { node, .. }
+            | Command::Volume(VolumeChange::Zone { node, .. })
             | Command::NodeDiffered { node, .. }
             | Command::NodeVisitors { node, .. } => (*node, false),
             Command::NodeUpdate { node, .. } => (*node, true),
@@ -82,12 +81,10 @@ impl ReportRateLimits {
             return false;
         }
 
-        // The limit is a token bucket, stored as a single time for each node (`used_until`): when
-        // the bucket will be full again. Each entry moves that time `ENTRY_EVERY_MS` further into
-        // the future. `is_used_up` above refuses once it is a whole burst of entries ahead of
-        // `now`.
-        let refilled_at = self.used_until.entry(node).or_default();
-        *refilled_at = (*refilled_at).max(now) + ENTRY_EVERY_MS;
+        // Take one token from the node's token bucket. The bucket is stored as the time at which it
+        // will be full again, and one token takes `ENTRY_EVERY_MS` to refill.
+        let full_at = self.used_until.entry(node).or_default();
+        *full_at = (*full_at).max(now) + ENTRY_EVERY_MS;
         if is_node_update {
             self.updated_at.insert(node, now);
         }
@@ -475,16 +472,14 @@ impl Replica {
             self.propose_soon(command);
         }
         if is_record_outdated {
-            // The newest version of the log format that the node can read. The report and the
-            // command have different names for it.
-            let NodeReport { node, address, cpus, memory, newest_known_kind: log_version, .. } =
-                report;
+            let NodeReport { node, address, cpus, memory, newest_known_kind, .. } = report;
             self.propose_soon(Command::NodeUpdate {
                 node,
                 address,
                 cpus,
                 memory,
-                commands_known: log_version,
+                // The newest version of the log format that the node can read.
+                commands_known: newest_known_kind,
             });
         }
     }

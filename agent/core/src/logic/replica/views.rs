@@ -517,11 +517,10 @@ fn left_copies(state: &State) -> Vec<OrphanedBackups> {
             repositories: Vec::new(),
             deleted_ms: 0,
         });
-        // `deleted_ms` is when the group will be gone: the latest time at which the retention of
-        // one of its repositories ends.
-        orphaned.deleted_ms = orphaned
-            .deleted_ms
-            .max(repository.changed_ms.saturating_add(state.backup_retention_ms(&repository.name)));
+        let retention_ms = state.backup_retention_ms(&repository.name);
+        let expires_at_ms = repository.changed_ms.saturating_add(retention_ms);
+        // The group will be gone when its last repository expires.
+        orphaned.deleted_ms = orphaned.deleted_ms.max(expires_at_ms);
         orphaned.repositories.push((number, repository.clone()));
     }
     by_volume.into_values().collect()

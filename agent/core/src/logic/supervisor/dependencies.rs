@@ -24,9 +24,8 @@ pub(super) fn must_wait(tasks: &BTreeMap<TaskNumber, SupervisedTask>, order: &Ta
     if task.dependency_wait_deadline.is_none() {
         return false;
     }
-    // Wait for a dependency that is about to meet its `condition`, such as being healthy. A task
-    // from before the daemon's restart (`was_found_on_disk`) also waits for one that is being
-    // replaced. Never wait in a cycle of dependencies, which a rollback can create.
+    // Wait for a dependency that will soon be ready, for example healthy. Never wait in a cycle of
+    // dependencies, which a rollback can create.
     order.spec.after.iter().flatten().any(|(dependency, condition)| {
         is_expected_soon(tasks, dependency, *condition, task.was_found_on_disk)
             && !depends_transitively_on(tasks, dependency, &order.service)
@@ -34,23 +33,24 @@ pub(super) fn must_wait(tasks: &BTreeMap<TaskNumber, SupervisedTask>, order: &Ta
 }
 
 /// Whether the service `dependency` is likely to reach `condition` soon on this node, so that it is
-/// worth waiting for. `waiter_was_on_disk` says that the waiting task dates from before this daemon
-/// started.
+/// worth waiting for. `waiter_predates_daemon` says that the waiting task was created before this
+/// daemon started.
 fn is_expected_soon(
     tasks: &BTreeMap<TaskNumber, SupervisedTask>,
     dependency: &str,
     condition: WaitCondition,
-    waiter_was_on_disk: bool,
+    waiter_predates_daemon: bool,
 ) -> bool {
-    let its_tasks = || tasks.values().filter(|task| task.order.service == dependency);
-    let tasks_to_run = || its_tasks().filter(|task| task.order.should_run);
+    let dependency_tasks = || tasks.values().filter(|task| task.order.service == dependency);
+    let tasks_to_run = || dependency_tasks().filter(|task| task.order.should_run);
     if tasks_to_run().next().is_some() {
         return tasks_to_run().all(|task| task.is_on_its_way_to(condition));
     }
-    // All of the dependency's tasks must stop, so an update may be replacing them. For a new task,
-    // the leader has already waited for the dependency before sending the order. A task from before
-    // the daemon's restart had no such check, so it waits here.
-    waiter_was_on_disk && its_tasks().next().is_some()
+    // Any tasks that the dependency has here must stop, so an update may be replacing them.
+    let may_be_updating = dependency_tasks().next().is_some();
+    // The leader waits for the dependency before it orders a new task. So only a task from before
+    // the daemon's restart has to wait here.
+    may_be_updating && waiter_predates_daemon
 }
 
 /// Whether the service `from` waits for `to`, directly or through other tasks of this node.

@@ -34,10 +34,11 @@ impl TaskSupervisor {
             };
             let mut entry = SupervisedTask::new(order, now);
 
-            // Assume that the task should run, unless a current order says that it must stop. The
-            // saved order's own flag may be outdated, so it is overwritten.
-            let is_ordered_to_stop = current_order.is_some_and(|current| !current.should_run);
-            entry.order.should_run = !is_ordered_to_stop;
+            // Only a current order can stop the task, because the saved order may be outdated.
+            entry.order.should_run = match current_order {
+                Some(current) => current.should_run,
+                None => true,
+            };
             entry.was_found_on_disk = true;
             self.tasks.entry(number).or_insert(entry);
         }

@@ -516,10 +516,11 @@ impl TaskSupervisor {
                 calls.push(fetch_call(*number, &order.service, container, &self.secrets));
                 continue;
             }
-            // Only containers need a lease. Each container has its image by now, so `has_image`
-            // tells whether the task is one.
+            // A plain process has no image, and never needs a lease.
             let lacks_lease = has_image && !self.lease.lets_start(&order.spec, now);
-            if !waits_for_dependency && !lacks_lease && !self.unsaved_orders.contains(number) {
+            let is_blocked =
+                waits_for_dependency || lacks_lease || self.unsaved_orders.contains(number);
+            if !is_blocked {
                 start_with_secrets(task, order, &self.secrets, now, calls);
             }
         }
@@ -609,13 +610,14 @@ impl TaskSupervisor {
         if self.unsaved_orders.contains(&task.order.number) {
             return None;
         }
-        if must_wait(&self.tasks, &task.order) {
+        let waits_for_dependency = must_wait(&self.tasks, &task.order);
+        if waits_for_dependency {
             return task.dependency_wait_deadline;
         }
-        // Nothing else holds this task up. So if it needs a lease and is still waiting, assume that
-        // it lacks one. The lease's arrival wakes the supervisor.
-        let awaits_lease = has_image && Lease::for_spec(task.spec()).is_some();
-        if awaits_lease { None } else { Some(retry_at) }
+        // A task that needs a lease gets no timer, because the lease's arrival wakes the
+        // supervisor. A plain process has no image, and never needs a lease.
+        let needs_lease = has_image && Lease::for_spec(task.spec()).is_some();
+        if needs_lease { None } else { Some(retry_at) }
     }
 }
 

@@ -88,9 +88,9 @@ fn cut_off_nodes(input: &PlanInput) -> Vec<Problem> {
     problems
 }
 
-/// Returns a function that says whether a node's connection problem is harmless. A machine behind
-/// NAT works fully as a worker, so a plain failure to connect matters only if the node is in the
-/// Raft group or is needed there.
+/// Returns a function that says whether a node's connection problem is harmless. Only
+/// `NodeUnreachable` can be: a machine behind NAT accepts no connections, but works fully as a
+/// worker. A node must be reachable only if it is in the Raft group or is needed there.
 fn is_harmless<'a>(input: &'a PlanInput) -> impl Fn(&NodeRecord, &Problem) -> bool + 'a {
     let lacks_voters = lacks_reachable_voters(input);
     move |node, problem| {
@@ -99,12 +99,11 @@ fn is_harmless<'a>(input: &'a PlanInput) -> impl Fn(&NodeRecord, &Problem) -> bo
         let leader = input.state.nodes.get(&input.me);
         let is_behind_router =
             has_private_address(node) && leader.is_some_and(|leader| !has_private_address(leader));
-        let is_needed_as_voter =
-            lacks_voters && !is_behind_router && is_voter_candidate(input, node);
+        let could_vote = || !is_behind_router && is_voter_candidate(input, node);
+        let is_needed_as_voter = lacks_voters && could_vote();
         let is_in_raft_group = node.member.is_some();
-        matches!(problem, Problem::NodeUnreachable { .. })
-            && !is_in_raft_group
-            && !is_needed_as_voter
+        let must_be_reachable = is_in_raft_group || is_needed_as_voter;
+        matches!(problem, Problem::NodeUnreachable { .. }) && !must_be_reachable
     }
 }
 

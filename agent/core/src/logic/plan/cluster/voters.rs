@@ -502,24 +502,23 @@ fn take_best<'a>(
     taken
 }
 
-/// Looks for one of `candidates` that scores clearly better as a manager than one of `voters`.
-/// Returns the index of the voter to replace and its replacement, for the swap that gains most.
-///
-/// `voters` are the nodes that the caller wants as voters, and `candidates` are other ready nodes.
+/// Looks for one of `candidates` that scores clearly better as a manager than one of
+/// `wanted_voters`. Returns the index of the voter to replace and its replacement, for the swap
+/// that gains most. `candidates` are the other ready nodes.
 fn find_better_voter<'a>(
     input: &PlanInput,
-    voters: &[&'a NodeRecord],
+    wanted_voters: &[&'a NodeRecord],
     candidates: &[&'a NodeRecord],
 ) -> Option<(usize, &'a NodeRecord)> {
-    // Swap only in a settled group: the actual Raft voters (`current_voters`) have not changed for
-    // a while, are exactly the wanted `voters`, and are all reachable.
+    // Swap only in a settled group: the voters have not changed for a while, all wanted voters
+    // vote and are reachable, and no other node votes.
     let unchanged_since = input.observed.voters_since()?;
     let is_reachable_voter =
         |node: &NodeRecord| input.is_alive_and_reachable(node) && is_voter(input, node);
-    let current_voters = &input.membership.voters;
-    let is_stable = unchanged_since + input.swap_after_ms <= input.now.mono
-        && voters.len() == current_voters.len();
-    if !is_stable || !voters.iter().all(|node| is_reachable_voter(node)) {
+    let is_settled = unchanged_since + input.swap_after_ms <= input.now.mono
+        && wanted_voters.len() == input.membership.voters.len()
+        && wanted_voters.iter().all(|node| is_reachable_voter(node));
+    if !is_settled {
         return None;
     }
 
@@ -530,19 +529,20 @@ fn find_better_voter<'a>(
         if is_reachable_voter(candidate) || ready_for_ms < input.swap_after_ms {
             continue;
         }
-        // Ask less of a candidate that is already in the group, so that a small change of its score
-        // does not abort a swap that has begun.
-        let gain_min = if candidate.member.is_some() {
+        // A candidate with a member id is already on its way to becoming a voter. Require a smaller
+        // gain of it, so that a small change of its score does not abort the swap.
+        let has_swap_begun = candidate.member.is_some();
+        let gain_min = if has_swap_begun {
             manager_score::STILL_BETTER
         } else {
             manager_score::CLEARLY_BETTER
         };
-        for (index, voter) in voters.iter().enumerate() {
+        for (index, voter) in wanted_voters.iter().enumerate() {
             // Never replace the leader, or a node that an administrator promoted or demoted.
             if voter.id == input.me || voter.preference.is_some() {
                 continue;
             }
-            let gain = manager_score::gain(input, voters, index, candidate);
+            let gain = manager_score::gain(input, wanted_voters, index, candidate);
             if gain >= gain_min && best.is_none_or(|(best_gain, _, _)| gain > best_gain) {
                 best = Some((gain, index, candidate));
             }
@@ -624,13 +624,13 @@ fn prepare_learners(
             decisions.push(Decision::Propose(Command::MemberAssign(node.id)));
             continue;
         };
-        // A member id joins the group only once. A former member must first get a new id.
+        // Skip a member that is in the group or has been in it: each id may join only once.
         if input.membership.contains(member) || node.has_joined_raft {
             continue;
         }
         // The call `AddMember` only tells the node to start Raft. It does not change the group.
-        let has_answered_call = input.observed.is_added(member);
-        if has_answered_call {
+        let has_started_raft = input.observed.is_added(member);
+        if has_started_raft {
             return Some(member);
         }
         if input.observed.may_call(CallKey::AddMember(member), input.now.mono) {

@@ -103,10 +103,9 @@ fn forecast(input: &PlanInput, lost: &[NodeId]) -> LossForecast {
         .iter()
         .filter_map(|service| outage(after.state, service, &specs, &outages, &reasons));
 
-    // The public host names that would keep pointing at the lost nodes.
-    let fixed_names = names_stuck_on_lost_nodes(input, keeps_majority);
+    let stuck_host_names = names_stuck_on_lost_nodes(input, keeps_majority);
     LossForecast {
-        // The forecast has room for one node only. For a lost zone, it names the first.
+        // If a whole zone is lost, its first node stands for the zone.
         node: lost[0],
         keeps_majority,
         services: services.collect(),
@@ -114,7 +113,7 @@ fn forecast(input: &PlanInput, lost: &[NodeId]) -> LossForecast {
             .iter()
             .flat_map(|node| volumes(input, &after, *node, keeps_majority))
             .collect(),
-        fixed_names,
+        fixed_names: stuck_host_names,
         // The caller may attach a second forecast here, for the loss of the node's whole zone.
         zone: None,
     }
@@ -181,6 +180,7 @@ fn simulate_outages<'a>(
 
 /// Explains, by service name, the lasting harm that the simulated loss of the nodes in `lost` does
 /// to `services`. `before` and `after` are the cluster at the start and the end of the simulation.
+/// `has_leader` says that a majority of the managers survives.
 ///
 /// Suppose that `web` bind-mounts a folder that only a lost node has. The simulation may restart
 /// `web` elsewhere, but its files are gone. So this function names the folder as the reason, and
@@ -196,27 +196,27 @@ fn explain_outages<'a>(
     let mut reasons = BTreeMap::new();
     for service in services {
         let name = service.name.as_str();
+        // `outages` lists only the services that have stopped, each with when it recovers.
+        let has_stopped = outages.contains_key(name);
         let recovery = outages.get(name).copied();
-        // A "need" is something that the service requires from a lost node and that no failover
-        // brings along, such as a bind-mounted folder or a device.
-        let mut lost_needs = needs_on_lost_nodes(before, service, lost);
+        // What ties the service to a lost node, such as a bind-mounted folder or a device.
+        let mut ties = needs_on_lost_nodes(before, service, lost);
 
         // If the service has restarted on an outdated copy of its folder, only warn about that.
         if let Some(Recovery::AfterMs(_)) = recovery
             && let Some(warning) = outdated_files(after.state, service)
         {
-            lost_needs.retain(|need| need.kind != ConstraintKind::Folder);
+            ties.retain(|tie| tie.kind != ConstraintKind::Folder);
             reasons.insert(name, warning);
         }
 
-        // A lost need is fatal if the service has stopped. It is also fatal if each replica writes
-        // its own files: the lost node's files are gone even though other replicas run.
-        let has_stopped = recovery.is_some();
-        if let Some(need) = lost_needs.first()
-            && (has_stopped || has_unique_files_on_each_node(need))
+        // A tie is fatal if the service has stopped. It is also fatal if each replica writes its
+        // own files: the lost node's files are gone even though other replicas run.
+        if let Some(tie) = ties.first()
+            && (has_stopped || has_unique_files_on_each_node(tie))
         {
             outages.insert(name, Recovery::Never);
-            reasons.insert(name, before.explain_tie(need));
+            reasons.insert(name, before.explain_tie(tie));
         } else if recovery == Some(Recovery::Never) {
             let reason = if has_leader { why_down(after, name) } else { NO_MAJORITY.into() };
             reasons.insert(name, reason);

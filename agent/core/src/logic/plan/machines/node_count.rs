@@ -264,8 +264,8 @@ fn end_surplus(input: &PlanInput, surplus: usize, decisions: &mut Vec<Decision>)
     while ending.len() < count {
         let value = |index: &usize| {
             let (reasons_to_keep, machine) = candidates[*index];
-            // The fields are compared in order, and the lowest value is terminated first. So prefer
-            // to keep a zone's only machine, then voters over workers, then older machines.
+            // The fields are compared in order. After `reasons_to_keep`, prefer to keep a zone's
+            // only machine, then voters over workers, then older machines (lower ordinals).
             MachineValue {
                 reasons_to_keep,
                 is_alone_in_zone: zones::is_alone_in_zone(input, machine, &ending),

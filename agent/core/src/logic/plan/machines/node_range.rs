@@ -187,8 +187,8 @@ fn finish_retiring(
     let lacks_capacity = machine_shortage(state, unplaced).is_some();
     let tasks_cannot_move = lacks_capacity || (!is_empty && draining_ms > DRAIN_MS_MAX);
 
-    // Cancel if the cluster needs the node after all: more nodes are desired than exist, the node
-    // holds data, or its tasks cannot move. The last reason does not count above `max` nodes.
+    // Cancel if the cluster needs the node after all. A cluster with more than `max` nodes must
+    // shrink even if the node's tasks cannot move.
     let is_needed_for_tasks = tasks_cannot_move && !is_above_max(state, range, existing);
     let holds_data = || state.data_preventing_scale_down(node.id).is_some();
     if state.desired_nodes > existing || holds_data() || is_needed_for_tasks {
@@ -206,7 +206,7 @@ fn finish_retiring(
         return Some(LoadChange::Keep);
     }
 
-    // Here, tasks that cannot move imply that the cluster is above `max`. Stop waiting for them.
+    // Wait for the node's tasks to leave, unless they cannot.
     let is_drain_over = is_empty || tasks_cannot_move;
     // If the cluster manages DNS, wait until cached records no longer lead clients to the node.
     let may_be_in_dns_caches = state.sets_dns() && draining_ms <= DNS_CACHED_MS;
@@ -283,7 +283,8 @@ fn machine_shortage<'a>(state: &'a State, unplaced: &UnplacedReplicas) -> Option
     let mut cluster = FreeCapacity::new(state).after_stopping_tasks_exit();
     let empty_machine = capacity_of_new_machine(state, &cluster, template_node);
 
-    // Place the waiting tasks, and add a machine whenever a task fits nowhere.
+    // Place the waiting tasks, and add a machine whenever a task fits nowhere. A new machine has no
+    // node id yet, so each is simulated in its own `FreeCapacity`, under the template's id.
     let mut new_machines = Vec::<FreeCapacity>::new();
     let mut first_service = None;
     for (service, tasks) in waiting {

@@ -72,9 +72,9 @@ impl RecordedInstance {
             .find(|machine| Some(&machine.address) == self.node_address.as_ref())
     }
 
-    /// Finds this instance in the provider's list. A repeated launch call can create several
-    /// machines, so this prefers the one whose node has joined, then the one with the recorded id,
-    /// and then any live one.
+    /// Finds the machine in the provider's list that belongs to this record. A repeated launch call
+    /// can create several machines. So this prefers the one whose node has joined, then the one
+    /// with the recorded id, then a live one, and finally any that matches the record.
     fn find_machine<'a>(
         &self,
         listed: &'a [InstanceObservation],

@@ -91,11 +91,10 @@ impl Composer<'_> {
                 piece.variable.as_ref().is_some_and(|variable_use| variable_use.is_quoted);
             // `resolve` supplies the value of a variable that the client lacks. That value may
             // itself contain variables, so one piece can become several.
-            for Piece { bytes, variable } in self.resolve(secret, piece)? {
+            for Piece { bytes: content, variable } in self.resolve(secret, piece)? {
                 let start = result.len();
-                result.extend(shell_escape_if(bytes.clone(), is_quoted));
-                // Limit the size. Each variable counts as one more byte, or else a secret could
-                // hold any number of empty variables.
+                result.extend(shell_escape_if(content.clone(), is_quoted));
+                // Add the number of variables to the size, so that empty ones are limited too.
                 if result.len() + uses.len() > SECRET_BYTES_MAX {
                     return Err(format!(
                         "it is larger than {SECRET_BYTES_MAX} bytes after its variables are \
@@ -112,9 +111,8 @@ impl Composer<'_> {
                 // This piece is a variable. Its marker is the byte 0xff, which never occurs in
                 // UTF-8, followed by whether it is quoted.
                 template.extend([0xff, u8::from(is_quoted)]);
-                let fingerprint = self.variable_fingerprint(&variable_use, &bytes);
+                let fingerprint = self.variable_fingerprint(&variable_use, &content);
                 uses.push(VariableUse {
-                    // Here `bytes` is the variable's position in the result.
                     bytes: start..result.len(),
                     is_quoted,
                     fingerprint,
@@ -123,8 +121,7 @@ impl Composer<'_> {
             }
         }
 
-        // The template's hash is stored as `frame`. Encrypt before hashing, so that nobody without
-        // the key can test guesses of the text.
+        // Encrypt before hashing, so that nobody without the key can test guesses of the text.
         let template_hash = codec::fingerprint(&self.seal(secret, &template));
         Ok((result, Composition { uses, frame: template_hash }))
     }
@@ -158,14 +155,13 @@ impl Composer<'_> {
         let Some(mut variable) = piece.variable else { return Ok(vec![piece]) };
         let sent_value = piece.bytes;
 
-        // A task that deploys from Git gets its variables from the cluster's secrets. If this value
-        // came from one, record which, so that later changes to it override the variable.
+        // A task that deploys from Git gets its variables from the cluster's secrets. Record the
+        // secret that supplied this value, if any. Changing that secret overrides the variable.
         variable.deploy_secret = self.matching_deploy_secret(&variable.name, &sent_value);
 
-        // `kept` is set if the client lacks the value. It says where an earlier apply has stored
-        // it.
-        if let Some(hint) = variable.kept.take() {
-            return self.resolve_missing(secret, variable, &hint);
+        // A client that lacks the value says instead where an earlier apply has stored it.
+        if let Some(stored_at) = variable.kept.take() {
+            return self.resolve_missing(secret, variable, &stored_at);
         }
 
         // Tasks do not see the value of an overridden variable. So keep its stored value, or the

@@ -211,8 +211,8 @@ impl Replica {
     /// command, converts it to a form that they know.
     fn prepare_client_command(&self, command: Command) -> Result<Command, WriteError> {
         Ok(match command {
-            // A script rejects a service's update, which rolls it back and marks it as failed.
-            // Until the whole cluster is upgraded, use the plain rollback that older builds know.
+            // `ServiceReject` rolls an update back and marks it as failed. Until the whole cluster
+            // is upgraded, use the plain rollback that older builds know.
             Command::Project { project, change: ProjectChange::ServiceReject(name) }
                 if !self.state.allows(kinds::REJECTIONS) && project.owns(&name) =>
             {
@@ -245,10 +245,10 @@ impl Replica {
         let too_old = |reason| WriteError::Refused { code: "too_old", reason };
         // `with_plan_input` returns `None` if this node does not lead, so the client must ask
         // again.
-        let Some(supported) = self.with_plan_input(plan::log_version_to_allow) else {
+        let Some(version_or_refusal) = self.with_plan_input(plan::log_version_to_allow) else {
             return Err(WriteError::AskAgain);
         };
-        let log_version = supported.map_err(too_old)?;
+        let log_version = version_or_refusal.map_err(too_old)?;
 
         // Refuse a version below this build's, because allowing it would not finish the upgrade.
         // That happens while the state has not yet recorded every node's new release.
@@ -259,7 +259,7 @@ impl Replica {
                     .to_owned(),
             ));
         }
-        // Log versions are called "kinds" in the log.
+        // Allow all kinds of command up to this log version.
         Ok(Command::KindsAllow(log_version))
     }
 

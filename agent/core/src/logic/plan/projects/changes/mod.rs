@@ -395,17 +395,19 @@ pub(crate) fn shared_with_orphans(
 ) -> Vec<PlannedChange> {
     let short = |name: &str| project.short_name(name).into_owned();
 
-    // Besides the services to apply, `declaration` carries along the deployed services that stay as
-    // they are. These `untouched` ones are of two sorts: skipped services, and orphans.
+    // `declaration` also lists the deployed services that this apply does not touch. Such a service
+    // is an orphan if it is no longer in the files.
     let (untouched, applied): (Vec<_>, Vec<_>) =
         declaration.services.iter().partition(|(name, _)| declaration.is_untouched(name));
     let mut changes = Vec::new();
-    let orphans = untouched.iter().filter(|(name, _)| !left_out.contains(&short(name)));
+    let is_in_files = |name: &str| left_out.contains(&short(name));
+    let orphans = untouched.iter().filter(|(name, _)| !is_in_files(name));
     for (orphan, orphan_spec) in orphans {
         for (name, spec) in &applied {
-            let before =
-                state.services.get(*name).map(|existing| existing.spec().writable_mounts());
-            let newly_written = &spec.writable_mounts() - &before.unwrap_or_default();
+            let deployed = state.services.get(*name);
+            let already_written =
+                deployed.map(|service| service.spec().writable_mounts()).unwrap_or_default();
+            let newly_written = &spec.writable_mounts() - &already_written;
             for volume in newly_written.intersection(&orphan_spec.writable_mounts()) {
                 changes.push(PlannedChange::VolumeShared {
                     volume: project.short_volume_name(volume).into_owned(),

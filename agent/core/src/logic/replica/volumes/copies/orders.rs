@@ -103,9 +103,10 @@ pub(super) fn copy_order(
     backup_order(BackupOrder { rate, ..base_order }, name, node, state)
 }
 
-/// Completes `base_order` for the current stage of `moving`, in which one volume, `part`, goes to
-/// another node. The old volume is backed up early and then a last time, and the new volume is
-/// filled from that backup.
+/// Completes `base_order` for the current stage of moving the volume `part` to another node.
+///
+/// A move has three stages. `Early` makes a first backup of the old volume, `Last` makes the final
+/// backup, and `Fill` restores the final backup into the new volume.
 fn move_order(
     base_order: BackupOrder,
     moving: &VolumeMove,
@@ -115,7 +116,7 @@ fn move_order(
 ) -> Option<BackupOrder> {
     // Identify the move by the new volume's number and the stage, so that the outcome can be
     // recorded for it.
-    let step = Some((part.new, moving.step));
+    let move_stage = Some((part.new, moving.step));
     Some(match moving.step {
         MoveStep::Early | MoveStep::Last => {
             // During the early backup, the target node can already pull the services' images. This
@@ -128,11 +129,13 @@ fn move_order(
             } else {
                 Vec::new()
             };
-            BackupOrder { step, volume: part.old, volume_node, images, ..base_order }
+            BackupOrder { step: move_stage, volume: part.old, volume_node, images, ..base_order }
         }
-        MoveStep::Fill => {
-            BackupOrder { step, restore_from: Some(part.snapshot.clone()), ..base_order }
-        }
+        MoveStep::Fill => BackupOrder {
+            step: move_stage,
+            restore_from: Some(part.snapshot.clone()),
+            ..base_order
+        },
     })
 }
 
@@ -306,10 +309,10 @@ fn needs_full_verification(
     // A repository's first backup is always read back.
     let Some(previous_backup) = &repository.newest else { return true };
 
-    // If earlier backups could not be read back, a manual backup makes up for that. `is_automatic`
-    // describes the repository's pending backup request.
-    let is_manual = !repository.is_automatic;
-    if is_manual && repository.unverified_ms.is_some() {
+    // If earlier backups could not be read back, a manual backup makes up for that.
+    let is_manual_backup = !repository.is_automatic;
+    let has_unverified_backups = repository.unverified_ms.is_some();
+    if is_manual_backup && has_unverified_backups {
         return true;
     }
 
