@@ -155,6 +155,7 @@ impl State {
     /// count as data. They do if the service is stopped, or if it has a fixed number of replicas
     /// and keeps data in a path without a volume. Other services expect their tasks to come and go.
     fn files_to_keep(&self, task: &TaskRecord) -> Option<String> {
+        // `disco stop` keeps a task and its container, so that task still has `should_run`.
         if !task.should_run || !task.has_run() {
             return None;
         }
@@ -163,8 +164,8 @@ impl State {
         if self.services.get(&task.service)?.manual_stop.is_some() {
             return Some(format!("the files of the stopped service {}", task.service));
         }
-        let has_fixed_replicas =
-            matches!(spec.replicas, Replicas::Count(_)) && spec.schedule.is_none();
+        let is_cron_job = spec.schedule.is_some();
+        let has_fixed_replicas = matches!(spec.replicas, Replicas::Count(_)) && !is_cron_job;
         if has_fixed_replicas {
             container
                 .data_paths_without_volume()

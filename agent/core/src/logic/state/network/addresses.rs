@@ -271,9 +271,8 @@ impl State {
         let of_predecessor =
             new_task.inherits_files_from.map(|predecessor| self.ordinal_of(predecessor));
 
-        // Second choice: the number at the end of the task's host name, by default the task's
-        // number. If the host name is `shop-web-2`, the ordinal 2 makes both names lead to the same
-        // task.
+        // Second choice: the number that ends the host name. A task with the host name `shop-web-2`
+        // should get the Compose name `shop-web-2` too.
         let host_name_suffix = new_task.hostname_suffix.unwrap_or(new_task.number.0);
         let of_host_name = (1..=replicas).find(|ordinal| u64::from(*ordinal) == host_name_suffix);
 

@@ -226,7 +226,8 @@ impl State {
                 secret.name, problem.reason
             ));
         }
-        // A problem has the ID in `source`. A supplied certificate has it in `authority`.
+        // A certificate that the user supplied has no issuing authority on record. Its field
+        // `authority` holds the ID of the secret's value instead.
         let issued =
             record.issued.as_ref().filter(|issued| issued.authority == current_value_id)?;
 

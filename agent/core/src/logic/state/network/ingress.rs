@@ -222,7 +222,9 @@ impl State {
                 ))
             };
             let password_secret = self.preview_password(service).or_else(own_password);
-            let logins = password_secret.map(|secret| self.as_logins(&secret, decrypt(&secret)));
+            // The `user:password` entries that may access the route.
+            let logins =
+                password_secret.map(|secret| self.logins_from_secret(&secret, decrypt(&secret)));
 
             let port = route.port.or_else(|| self.first_port(spec)).unwrap_or_default();
             let tasks = self.ingress_backends(service, port, paused_backends);
@@ -239,6 +241,7 @@ impl State {
                 auth_tasks = Some(self.ingress_backends(&auth.service, auth.port, paused_backends));
             }
 
+            let counts_failures = route.options.ignores_errors.is_none();
             routes.extend(route.names.iter().map(|name| IngressRoute {
                 name: name.clone(),
                 service: service.clone(),
@@ -252,7 +255,7 @@ impl State {
                 timeout_ms: route.timeout_ms.unwrap_or(ANSWER_TIMEOUT_MS),
                 has_default_timeout: route.timeout_ms.is_none(),
                 // Without a revision, failed requests are not counted.
-                revision: if route.options.ignores_errors.is_some() { None } else { revision },
+                revision: if counts_failures { revision } else { None },
             }));
         }
     }
@@ -290,7 +293,7 @@ impl State {
     /// Converts the `value` of the secret `key` into a route's list of logins. A secret that is not
     /// set gives an empty list, which admits nobody, whereas a route without a list admits
     /// everybody. A generated secret is only a password, so it gets a fixed user name.
-    fn as_logins(&self, key: &SecretName, value: Option<SecretValue>) -> SecretValue {
+    fn logins_from_secret(&self, key: &SecretName, value: Option<SecretValue>) -> SecretValue {
         let Some(value) = value else { return SecretValue::new(Vec::new()) };
         match self.secret(&key.project, &key.name).and_then(|record| record.set_by.as_ref()) {
             Some(SecretOrigin::Generated) => {

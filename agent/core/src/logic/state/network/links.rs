@@ -1,10 +1,8 @@
 //! Computes a node's link table, which lists the connections that the node must forward and accept.
 //!
-//! A *link* lets a task (one replica of a service) connect to another service on any node. A task
-//! is *attached* if it has joined the cluster's overlay network. Two attached tasks connect
-//! directly. All other connections go through a proxy on each node. The ingress is each node's HTTP
-//! reverse proxy. A service can also wrap a container that a node's Docker daemon runs, instead of
-//! having tasks.
+//! A *link* lets a task (one replica of a service) connect to another service. Two tasks that are
+//! *attached* to the cluster's overlay network connect directly. All other connections go through a
+//! proxy on each node.
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -61,8 +59,8 @@ impl State {
         // The ports of the services that the ingress asks to authenticate requests.
         let auth_ports = self.auth_ports();
 
-        // If the node has a Docker daemon, list the Docker containers that services wrap. The
-        // addresses stay `None`, because the node asks its daemon for them.
+        // A service can stand for an existing Docker container, instead of having tasks. List those
+        // containers for the node to look up in its Docker daemon, which fills in the `None`.
         if let Some(node) = self.nodes.get(&node).filter(|node| node.docker.is_some()) {
             table.containers =
                 self.containers_sought(node).into_iter().map(|name| (name.clone(), None)).collect();
@@ -72,11 +70,11 @@ impl State {
         self.add_task_links(node, &local, &mut table, &mut callers);
         // Let clients from outside the cluster reach the public services.
         self.add_visitor_access(node, &local, &auth_ports, &mut table, &mut callers);
-        for ((service, target), nodes) in callers {
+        for ((calling_service, called_service), caller_nodes) in callers {
             table.callers.push(AllowedCaller {
-                service: service.to_owned(),
-                target: target.to_owned(),
-                nodes: nodes.into_iter().collect(),
+                service: calling_service.to_owned(),
+                target: called_service.to_owned(),
+                nodes: caller_nodes.into_iter().collect(),
             });
         }
 
@@ -133,10 +131,9 @@ impl State {
 
     /// Records the connections between tasks that must go through this node's proxy.
     ///
-    /// Suppose that `web` on n1 links to `db` on n2. If `web` is not attached to the overlay
-    /// network, n1 must forward its connections, so n1's `table` gets a link. If either of them is
-    /// not attached, n2 must accept them through its proxy, so n2's `callers` gets the entry `(web,
-    /// db) -> {n1}`.
+    /// Suppose that `web` on n1 links to `db` on n2. If `web` is unattached, n1 must forward its
+    /// connections, so n1's `table` gets a link. If either is unattached, n2 must accept the
+    /// connections, so n2's `callers` records that `web` may call `db` from n1.
     fn add_task_links<'a>(
         &'a self,
         node: NodeId,
@@ -169,16 +166,17 @@ impl State {
             // A task's node reports an `attachment` once the task has joined the overlay network.
             let is_caller_unattached = task.last_report.attachment.is_none();
 
-            // Links are opened in the task's network namespace, which an ended task no longer has.
+            // The proxy listens for a task's outgoing connections inside that task's network
+            // namespace. An ended task has no namespace.
             let needs_links_here =
                 is_caller_unattached && task.node == node && !task.last_report.state.ended();
 
             for (index, (name, target)) in links.iter().enumerate() {
                 let target = self.network_owner_or_self(target);
-                // Incoming: the target runs here. Connections to it go through the proxy if the
-                // target is unattached (first condition), or if the caller is (second condition).
+                // Incoming: the target runs here, and either end is unattached.
+                let is_target_unattached_here = local.unattached.contains(target);
                 let arrives_through_proxy =
-                    local.unattached.contains(target) || (is_caller_unattached && is_local(target));
+                    is_target_unattached_here || (is_caller_unattached && is_local(target));
                 if arrives_through_proxy {
                     callers.entry((&task.service, target)).or_default().insert(task.node);
                 }
@@ -214,7 +212,8 @@ impl State {
             let spec = service.spec();
             let is_called_by_ingress =
                 spec.public.is_some() || auth_ports.contains_key(name.as_str());
-            // If this node runs the ingress, tell it which services the ingress calls.
+            // If this node runs the ingress (the HTTP reverse proxy), list the services that the
+            // ingress calls in the node's `table`.
             if is_called_by_ingress && self.serves_public_names(node) {
                 table.ingress.push(name.clone());
             }
@@ -261,11 +260,12 @@ impl State {
                 .collect();
 
             for port in &service.spec().ports {
-                // The proxy carries no UDP, so a UDP port needs a task to which the kernel can
-                // route packets.
-                let can_forward = !port.udp || self.tasks_of(name).any(TaskRecord::is_routed);
+                // The proxy carries only TCP. The kernel forwards UDP, which needs a task that it
+                // can reach over the overlay network.
+                let can_carry_protocol =
+                    !port.udp || self.tasks_of(name).any(TaskRecord::is_routed);
                 // A port in host mode is opened only on the nodes that run a task of its service.
-                if !can_forward || port.is_host_mode() || self.has_stopped(name) {
+                if !can_carry_protocol || port.is_host_mode() || self.has_stopped(name) {
                     continue;
                 }
                 let Some(published) = PublishedPort::of(name, port) else { continue };
@@ -302,13 +302,15 @@ impl State {
     ) -> LinkTable {
         // The node's view of the network must include the services to which it forwards outside
         // clients, from a published port or from the ingress.
-        let mut names: BTreeSet<&String> =
+        let public_services: BTreeSet<&String> =
             table.all_published().map(|port| &port.target).chain(&table.ingress).collect();
-        let network = self.network_table_for(node, names.iter().map(|name| name.as_str()));
+        let network =
+            self.network_table_for(node, public_services.iter().map(|name| name.as_str()));
         let sleepers = self.sleepers_of(node);
 
         // Add the other services that are mentioned: the targets of outgoing and of incoming
         // connections, the network's services, and the sleepable ones.
+        let mut names = public_services;
         names.extend(table.links.iter().map(|link| &link.target));
         names.extend(table.callers.iter().map(|caller| &caller.target));
         if let Some(network) = &network {
@@ -474,8 +476,8 @@ impl State {
                 || self.ingress_target_ports(spec).iter().any(is_only_on_stopping);
         }
 
-        // Other services only bridge the gap until a staying task listens on any port. Without a
-        // staying task there is no such gap to bridge.
+        // Any other service uses its old tasks only while replacements exist, but do not listen
+        // yet.
         let any_listens =
             |tasks: &[&TaskRecord]| tasks.iter().any(|task| !self.ports_of(task).is_empty());
         !staying.is_empty() && !any_listens(staying) && any_listens(stopping)
@@ -505,11 +507,11 @@ impl State {
         // The overlay address is usable only if the kernel routes packets to it.
         let overlay_address = if task.is_routed() { self.current_task_address(task) } else { None };
 
-        // A node reports listening ports only for a task that has its own network namespace.
-        let is_in_own_namespace = task.last_report.listening.is_some();
+        // `listening` holds the open ports in the task's own network namespace, once reported.
+        let has_reported_container_ports = task.last_report.listening.is_some();
         // A task with an overlay address listens on ports inside its own namespace. If its node has
         // not reported them yet, `ports_of` would return ports of the host. List none instead.
-        let are_ports_unknown = overlay_address.is_some() && !is_in_own_namespace;
+        let are_ports_unknown = overlay_address.is_some() && !has_reported_container_ports;
         let ports = if are_ports_unknown { BTreeMap::new() } else { self.ports_of(task) };
 
         // A task that sleeps when idle must be reached through the proxy, which wakes it.
@@ -519,7 +521,7 @@ impl State {
             node: task.node,
             address: node_address,
             ports,
-            own_network: is_in_own_namespace,
+            own_network: has_reported_container_ports,
             routed: direct_address,
         })
     }

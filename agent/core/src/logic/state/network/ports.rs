@@ -363,13 +363,12 @@ impl State {
         self.nodes.values().any(|node| ip_of(node).is_none_or(|ip| !ip.is_loopback()))
     }
 
-    /// Completes the lists of ports in `table`, from which `node` configures its proxy and
-    /// firewall. Call this after adding the public ports that the node forwards, because those are
-    /// opened for IPv6 too.
+    /// Adds the IPv6 ports and the firewall rules to `table`, the network configuration that is
+    /// sent to `node`. `table` must already list the public IPv4 ports that the node forwards.
     pub(super) fn add_ipv6_and_firewall_ports(&self, node: NodeId, table: &mut LinkTable) {
         if self.allows(kinds::PORTS) {
-            // If a task fails to start, have the node check whether another program holds its
-            // ports.
+            // List the ports of tasks that fail to start. The node checks whether another program
+            // holds them.
             self.add_ports_to_check(node, table);
             // Most containers listen only on IPv4. Find their public ports, and have the node
             // accept IPv6 connections on those and forward them.

@@ -198,7 +198,7 @@ impl State {
         let ready_tasks = self.tasks_taking_connections(name);
         let mut entry = NetworkService {
             blocks: book.blocks_of(name).collect(),
-            // The addresses that get new connections. They are normally chosen from `ready_tasks`.
+            // The addresses that get new connections.
             backends: self.routing_targets(name, &ready_tasks),
             is_proxied: self.is_reached_through_proxy(name, spec),
             name_servers: options.map(|options| options.dns.clone()).unwrap_or_default(),
@@ -209,9 +209,10 @@ impl State {
             ..NetworkService::default()
         };
         self.merge_links_and_aliases(&running_specs, &mut entry);
-        // List the addresses of all tasks, ready or not. The last argument says whether a ready
-        // task exists that can take over the clients of a stopping one.
-        entry.task_addresses = self.task_addresses(name, &entry.backends, !ready_tasks.is_empty());
+        // List the addresses of all tasks. Clients of a stopping task are redirected only if a
+        // ready task exists.
+        let has_ready_tasks = !ready_tasks.is_empty();
+        entry.task_addresses = self.task_addresses(name, &entry.backends, has_ready_tasks);
 
         // DNS normally answers with the service's virtual address. For a single task or a Compose
         // service it answers with the tasks' own addresses, as Docker does.
@@ -290,15 +291,15 @@ impl State {
     /// A client may have cached the address of a task that is now stopping, or whose node is lost.
     /// Clearing that task's `is_direct` redirects such clients to the service's other tasks.
     ///
-    /// `routing_targets` are the addresses that get the service's new connections, and
-    /// `has_answering_tasks` says whether any task can take them.
+    /// `backends` are the addresses that get the service's new connections, and `has_ready_tasks`
+    /// says whether any task can take them.
     fn task_addresses(
         &self,
         service: &str,
-        routing_targets: &[Ipv4Address],
-        has_answering_tasks: bool,
+        backends: &[Ipv4Address],
+        has_ready_tasks: bool,
     ) -> Vec<TaskAddress> {
-        let routing_targets: BTreeSet<Ipv4Address> = routing_targets.iter().copied().collect();
+        let backends: BTreeSet<Ipv4Address> = backends.iter().copied().collect();
         let mut entries = Vec::new();
         for task in self.tasks_of(service) {
             let Some(address) = self.current_task_address(task) else { continue };
@@ -308,8 +309,7 @@ impl State {
             // Redirect a leaving task's clients only if another task can take them. Do not redirect
             // while the leaving task still gets new connections, which it does until its
             // replacement listens.
-            let is_redirected =
-                !stays && has_answering_tasks && !routing_targets.contains(&address);
+            let is_redirected = !stays && has_ready_tasks && !backends.contains(&address);
             // The DNS name `tasks.SERVICE` lists the tasks that have a process, or get one when
             // they are called.
             let is_listed_in_dns = stays && self.runs_or_sleeps(task);
@@ -367,8 +367,9 @@ impl State {
             .collect()
     }
 
-    /// Returns the DNS names that lead to this task alone. The first is its host name. A serving
-    /// task of a Compose service also gets the numbered name that Compose would give it.
+    /// Returns the DNS names of a task. The first is its host name. A task of a Compose service
+    /// also gets the name that Compose would give it, like `shop-web-2`, unless it is being
+    /// stopped.
     fn names_of(&self, task: &TaskRecord) -> Vec<String> {
         let Some(spec) = self.spec_of(task) else { return Vec::new() };
 

@@ -187,9 +187,8 @@ impl<'a> Assessor<'a> {
             Some(dependency) if !self.is_ready(dependency) => {
                 return Finding::Waits(dependency, message);
             }
-            // `migrated_by` recognizes the name of a job that runs a service's `update.before`
-            // command, such as a database migration. The job has ended, but the cluster has yet to
-            // record its result or to remove it.
+            // The dependency is a migration job (`update.before`). For a job, "ready" means ended,
+            // so the cluster only has yet to record its result or to remove it.
             Some(dependency) if migrated_by(&dependency.name).is_some() => {
                 (Reason::Migrating, message)
             }
@@ -359,9 +358,7 @@ impl<'a> Assessor<'a> {
         if let Some(message) = service.backups_before_update().waiting_note() {
             return Some((Reason::VolumeBusy, message));
         }
-        // The last call below reports a volume that is being moved. It could also report one that
-        // does not exist, for example after a rename. That wait does not end by itself, so rule it
-        // out first.
+        // A missing volume, as after a rename, is not busy: that wait does not end by itself.
         let all_volumes_exist = spec.stateful_mounts().all(|name| state.volume(name).is_some());
         if !all_volumes_exist {
             return None;
@@ -425,8 +422,8 @@ impl<'a> Assessor<'a> {
         {
             return (Reason::Fetching, progress);
         }
-        // The service's migration is due. Or a failover has restored older data, and the service
-        // must restart so that it can migrate that data again.
+        // A database migration is due, or a restart that repeats one after a failover restored
+        // older data.
         if let Some(step) = pending_migration_or_restart(service) {
             return (Reason::Migrating, step.into());
         }
@@ -448,8 +445,8 @@ impl<'a> Assessor<'a> {
         let lacks_tasks =
             self.current_tasks(service).count() < state.desired_replicas(service) as usize;
         if lacks_tasks {
-            // `Queued` means that something else goes first, such as the image's build. `Unplaced`
-            // means that no node has been chosen for any other reason.
+            // `Queued` tasks wait for an earlier step, such as the image's build. `Unplaced` tasks
+            // wait for a node.
             let reason = if self.is_queued(service) { Reason::Queued } else { Reason::Unplaced };
             return (reason, String::new());
         }

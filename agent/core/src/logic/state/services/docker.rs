@@ -56,9 +56,9 @@ fn updated_observation(
 ) -> Option<ContainerObservation> {
     let recorded = match &node.docker {
         Some(docker) => docker.containers.get(name).cloned(),
-        // The node has only begun to watch Docker. Start from the default, which means "absent".
-        // Otherwise this node might seem to have the container too, and connections to the real one
-        // on another node would wait for this node's report.
+        // The node has only begun to watch Docker. Start from the default, "absent". A missing
+        // record would mean "unknown", and connections to the container on another node would wait
+        // until this node has reported.
         None => Some(ContainerObservation::default()),
     };
     let current = reported.containers.get(name).or(recorded.as_ref())?;

@@ -173,18 +173,19 @@ impl State {
             return Some(wait);
         }
 
-        // The extra wait below does not apply while the service's update is unfinished.
+        // A service whose update is unfinished waits only for those declared conditions.
         let is_updating = service.rollout != Rollout::Done;
         if is_updating {
             return None;
         }
-        // `first_unmet_dependency` counts a stopped dependency as started, because it did start
-        // once. So also wait until the dependency really runs again. `is_alive` leaves out the
-        // tasks on lost nodes.
-        let is_stopped =
+        // A stopped dependency meets the condition "started", because it did start once. So also
+        // wait until it really runs again.
+        let is_stopped_on_live_node =
             |task: &TaskRecord| task.last_report.state == TaskState::Held && self.is_alive(task);
-        let dependency =
-            service.spec().start_dependencies().find(|name| self.tasks_of(name).any(is_stopped))?;
+        let dependency = service
+            .spec()
+            .start_dependencies()
+            .find(|name| self.tasks_of(name).any(is_stopped_on_live_node))?;
         Some((dependency, format!("it waits for {dependency} to start")))
     }
 

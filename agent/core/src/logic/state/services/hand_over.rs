@@ -36,9 +36,8 @@ fn passes_all_files(task: &TaskRecord, service: &ServiceRecord, is_restart: bool
         let has_files = task.has_run() || task.inherits_files_from.is_some();
         return is_marked || (task.should_run && has_files);
     }
-    // This version is no restart. An earlier decision to hand over stands, unless the version needs
-    // fresh containers, as after a changed secret. Despite its name, `restart_version` does not
-    // imply keeping files: it is the last version that has forced all tasks to be replaced.
+    // The new version comes from a change, not from a restart. An earlier decision to hand over
+    // stands, unless this version forces fresh containers, as a changed secret does.
     let forces_fresh_containers = service.restart_version == Some(service.version);
     is_marked && !forces_fresh_containers
 }

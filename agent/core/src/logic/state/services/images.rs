@@ -204,9 +204,7 @@ impl State {
     /// are uploaded with cluster.js are stored as images too, and are included while they may be
     /// needed.
     pub fn images_of_managers(&self) -> Vec<Image> {
-        // Whether a user has pushed any image under this name. Other images come from registries,
-        // so the managers need not store them. The four sources below overlap, and `add` drops
-        // duplicates.
+        // Images that no user has pushed come from registries, so the managers need not store them.
         let is_pushed = |image: &Image| self.is_pushed(&full_name(&image.name));
         let mut by_digest: BTreeMap<Digest, Image> = BTreeMap::new();
         let mut add = |image: Image| insert_by_digest(&mut by_digest, image);
@@ -228,7 +226,8 @@ impl State {
             container.file_images().for_each(&mut add);
         }
         // Add the uploaded files of each stored project version, which a rollback needs.
-        self.files_of_modules().for_each(&mut add);
+        let project_file_images = self.files_of_modules();
+        project_file_images.for_each(&mut add);
         // Add the newest push of each name.
         for (name, image) in self.pushed_images() {
             add(Image { name: name.into(), digest: Some(image.digest) });

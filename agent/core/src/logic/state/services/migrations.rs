@@ -93,7 +93,7 @@ impl State {
             |job: String| !self.services.contains_key(&job) && self.tasks_of(&job).next().is_none();
         service.migration == Some(Migration::Due)
             && service.rollout == Rollout::InProgress
-            && !self.waits_for_backups_or_others(service)
+            && !self.waits_for_prerequisites(service)
             && is_free(migration_name(&service.name))
     }
 

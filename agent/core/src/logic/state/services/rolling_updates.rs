@@ -30,8 +30,7 @@ impl State {
             routed_ports.extend(auth_ports);
         }
 
-        // There are two cases. If the task has not been running yet, and replaces tasks that listen
-        // on some ports, it must open all of those ports.
+        // A new task that replaces older ones must open all the ports that those serve.
         let is_new = task.should_run && !task.started;
         let has_ports = !routed_ports.is_empty() || !spec.ports.is_empty();
         if is_new && has_ports {
@@ -82,9 +81,9 @@ impl State {
             if old_task.version >= task.version || !self.takes_connections(old_task) {
                 continue;
             }
-            // A program may never open a port that it declares, and waiting for that port would
-            // block the update. So a declared port counts only if the old task reports its open
-            // ports, which only containers do.
+            // A program may never open a declared port, and waiting for it would block the update.
+            // If `listening` is reported, `ports_of` returns only ports that are really open.
+            // Without that report, do not trust declared ports.
             let knows_open_ports = old_task.last_report.listening.is_some();
             for port in self.ports_of(old_task).into_keys() {
                 if routed_ports.contains(&port) || (knows_open_ports && is_declared(port)) {
@@ -98,7 +97,7 @@ impl State {
     /// Returns the HTTP requests that a new task must answer before it counts as ready, one for
     /// each port of its public routes, and the time allowed for that.
     ///
-    /// Only a task of an unfinished update is watched, and only until it has been ready once. So
+    /// This applies only to a task of an unfinished update, until it has been ready once. So
     /// nothing waits for a response when a service wakes, a node boots, or a task moves.
     pub(super) fn response_watch(&self, task: &TaskRecord) -> Option<ResponseWatch> {
         let service = self.services.get(&task.service)?;
@@ -130,7 +129,7 @@ impl State {
         // The update replaces the tasks in batches, which share its deadline.
         let batches = self.desired_replicas(service).div_ceil(spec.update.parallel.max(1)).max(1);
         let deadline_ms = spec.update_deadline_ms() / u64::from(batches);
-        // The node's daemon fills in `exited_after_ms` if an attempt to start the task has exited.
+        // `exited_after_ms` is not known here. The task's node fills it in.
         (!routes.is_empty()).then_some(ResponseWatch { routes, deadline_ms, exited_after_ms: None })
     }
 

@@ -124,9 +124,12 @@ impl State {
             return;
         }
         let before = &task.last_report;
+        // `ports` has the host ports that the node has assigned to the task.
         if report.ports.is_empty() {
             report.ports = before.ports.clone();
         }
+        // `listening` has the ports that the program has opened. A waking program may have
+        // reopened only some of them so far, so merge the lists.
         if let Some(earlier_ports) = &before.listening {
             let all_ports: BTreeSet<u16> =
                 earlier_ports.iter().chain(report.listening.iter().flatten()).copied().collect();

@@ -24,7 +24,7 @@ impl State {
     /// a backup of its data, or its migration.
     pub(crate) fn is_update_waiting(&self, service: &ServiceRecord) -> bool {
         service.migration.is_some()
-            || self.waits_for_backups_or_others(service)
+            || self.waits_for_prerequisites(service)
             || self.awaited_migration(service).is_some()
     }
 
@@ -61,7 +61,8 @@ impl State {
     /// Returns another service of the project with the same image, whose migration must succeed
     /// before `service` is updated. For example, a worker waits for the migration of `web`.
     pub(crate) fn awaited_migration(&self, service: &ServiceRecord) -> Option<&str> {
-        // Only an unfinished update or a scheduled service waits, and never a one-off task.
+        // Only a service that is about to start new tasks waits: one that is being updated, or a
+        // cron job. A one-off task never waits.
         let is_updating_or_scheduled =
             service.rollout != Rollout::Done || service.spec().schedule.is_some();
         let is_one_off = service_of_one_off(&service.name).is_some();
@@ -113,8 +114,10 @@ impl State {
     /// Whether the service's newest version must wait before anything of it runs, including its
     /// migration. It waits for the backups before its update, for the restore of its volumes, for a
     /// pending rollback of its project, and for its dependencies.
-    pub(super) fn waits_for_backups_or_others(&self, service: &ServiceRecord) -> bool {
-        if service.changed_data.as_ref().is_some_and(|data| data.is_being_restored) {
+    pub(super) fn waits_for_prerequisites(&self, service: &ServiceRecord) -> bool {
+        let are_volumes_being_restored =
+            service.changed_data.as_ref().is_some_and(|data| data.is_being_restored);
+        if are_volumes_being_restored {
             return true;
         }
         if service.rollout != Rollout::Done {
@@ -156,8 +159,9 @@ impl State {
         let is_one_off = service_of_one_off(&service.name).is_some();
         let network_owner = if is_one_off { None } else { spec.network_owner() };
 
-        // A task gets the port of a linked service in an environment variable, which cannot change
-        // after the start. So wait while the nodes are still looking for a linked Docker container.
+        // The service may connect to an existing Docker container, which the nodes must first
+        // locate. Wait for that, because a task gets the container's port in an environment
+        // variable, which cannot change after the start.
         let unlocated_containers =
             spec.link_targets().filter(|name| self.awaits_container_report(name));
         let implied = network_owner

@@ -185,9 +185,8 @@ impl State {
     }
 
     /// Whether an update of `service` may have to stop its old task on `node` before it starts the
-    /// new task. The new task then usually runs on the same node, so it pays to download its image
-    /// there in advance. Otherwise, the old task is certain to keep serving while the new task
-    /// starts.
+    /// new task. If so, the new task usually runs on the same node, and it pays to download its
+    /// image there in advance.
     fn may_stop_old_task_first(&self, service: &ServiceRecord, node: NodeId) -> bool {
         let spec = service.spec();
         // Two tasks must not write to one volume at the same time.
@@ -536,9 +535,9 @@ impl State {
         let TaskChange { service, before, current, .. } = change;
         let number = current.number;
 
-        // A deleted task's IP address is held back while that task might still run on this node. A
-        // node starts a newer task only after it has stopped all deleted ones. So a report about a
-        // newer task frees those addresses.
+        // A deleted task's IP address is held back while the task might still run. A node stops
+        // deleted tasks before it starts any that were created after the deletion. So a report
+        // about such a later task frees the address.
         if let Some(addresses) = &mut self.addresses {
             addresses.release_quarantined(node, number);
         }
@@ -581,9 +580,8 @@ impl State {
         if current.state == TaskState::Exited && before.state != TaskState::Exited {
             self.note_finished_task(service);
         }
-        // Record the published ports on which the task listens, because the tasks of later versions
-        // must open them too. A port that the task has closed since the report `before` is dropped
-        // again.
+        // Record the published ports on which the task listens now, because the tasks of later
+        // versions must open them too.
         self.note_served_ports(current.number, before);
     }
 
@@ -596,13 +594,11 @@ impl State {
             self.nodes.get(&node).map_or_else(|| node.to_string(), |it| it.name.clone());
         let spec = self.services.get(service).map(ServiceRecord::spec);
 
-        // Cron jobs start and end all the time. So do the temporary services of `disco run` and of
-        // image builds, which `awaits_program` recognizes by name. Mark their events as routine, so
-        // that they do not displace important ones. For other services, `None` means the default
-        // importance.
+        // Cron jobs, `disco run` and image builds start and end all the time. Mark their events as
+        // routine, so that they do not displace important ones. `None` is the default importance.
         let is_cron_job = spec.is_some_and(|spec| spec.schedule.is_some());
-        let is_temporary = awaits_program(service);
-        let normal_importance = (is_temporary || is_cron_job).then_some(Importance::Routine);
+        let is_run_or_build = awaits_program(service);
+        let normal_importance = (is_run_or_build || is_cron_job).then_some(Importance::Routine);
 
         if let Some((description, importance)) = exit_event(change, spec, normal_importance) {
             let text = format!("on {node_name}: {description}");
@@ -678,11 +674,11 @@ fn exit_event(
         return None;
     }
 
-    // `awaits_program` recognizes the temporary services of `disco run` and of image builds. Their
-    // exit status is of no interest, unless a build has failed.
-    let is_temporary = awaits_program(service);
+    // The exit status of a `disco run` or an image build is of no interest, unless a build has
+    // failed.
+    let is_run_or_build = awaits_program(service);
     let is_failed_build = is_image_build && has_build_failed(change);
-    if is_temporary && !is_failed_build {
+    if is_run_or_build && !is_failed_build {
         return Some(("its program has ended".into(), normal_importance));
     }
     Some((describe_exit(current, change.should_run), importance_of_exit(change, normal_importance)))

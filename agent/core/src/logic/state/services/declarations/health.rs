@@ -52,8 +52,8 @@ impl State {
     /// Returns the text for an event if a healthy service now lacks replicas, or if a degraded
     /// service has recovered. Returns `None` if its health is unchanged.
     ///
-    /// `assessor` computes the status that `disco status` shows. It is `None` until the whole
-    /// cluster is upgraded, because older releases only counted replicas.
+    /// `assessor` computes the status that `disco status` shows. Without one, only the number of
+    /// replicas counts. That is the case while some nodes run a release that lacks this status.
     fn health_change(
         &self,
         service: &ServiceRecord,

@@ -203,16 +203,15 @@ impl State {
     /// Begins the update of the existing service `name` to `spec`, and requests the volume backups
     /// that must be made before that update.
     fn change_service_spec(&mut self, name: &str, spec: ServiceSpec) {
-        // If the service begins to use something of its machine, such as a socket, require it to
-        // stay on that machine.
-        self.note_new_ties(name, &spec);
+        // If the service begins to use a host resource, such as a socket, pin it to its node.
+        self.pin_if_newly_host_dependent(name, &spec);
         let backups = self.request_backups_before_update(name, &spec);
         // This also restarts all services whose option `restart.with` names this one. The last
         // argument allows that even while such a service is initializing a new volume.
         let version =
             self.add_version(name, spec, VersionCause::Change, InitializingDependents::Restart);
-        // `add_version` has given the new version number to the tasks that can keep running. If no
-        // task has that number, all of them will be replaced.
+        // Tasks that the change does not affect now count as tasks of the new version. All others
+        // will be replaced.
         let replaces_all_tasks = self.tasks_of(name).all(|task| task.version != version);
         if let Some(service) = self.services.get_mut(name) {
             service.update_backups = backups;
@@ -300,8 +299,8 @@ impl State {
         }
     }
 
-    /// Returns the new spec `next` of the service `name`, without a change of host name that is
-    /// only a side effect of scaling. Callers compare the result with the current spec.
+    /// Returns the new spec `next` of the service `name`, for comparison with its current spec. If
+    /// only scaling has changed the default host name, the result keeps the current host name.
     ///
     /// Suppose that the Compose service `shop-web` is scaled from one replica to two. With one, its
     /// containers' host name defaults to `web`; with several, there is no default. That difference
@@ -321,9 +320,8 @@ impl State {
         };
 
         let mut comparable = Cow::Borrowed(next);
-        // Copy the host name if the service goes from one replica to several or back, and the user
-        // has set a host name neither before nor after. `FEWER_INTERRUPTIONS` is the release that
-        // added this rule.
+        // Keep the host name if the service goes from one replica to several or back, and the user
+        // has never set one. The rule is off until all nodes run a release that has it.
         if let Some(current) = self.services.get(name).map(ServiceRecord::spec)
             && self.allows(kinds::FEWER_INTERRUPTIONS)
             && next.is_from_compose()
@@ -436,8 +434,8 @@ impl State {
         new_spec: &ServiceSpec,
         new_version: u64,
     ) {
-        // An update gives failed tasks a fresh start, except those of cron jobs. `CONDITIONS` is
-        // the release that added this rule.
+        // An update gives failed tasks a fresh start, except those of cron jobs. The rule is off
+        // until all nodes run a release that has it.
         let is_cron_job = new_spec.schedule.is_some();
         let retries_failed_tasks = self.allows(kinds::CONDITIONS) && !is_cron_job;
 

@@ -91,9 +91,8 @@ impl State {
             self.deploy_event("service.deployed", name, version_name);
         }
 
-        // Record the time of the update, because the new tasks may have migrated a database. A
-        // failover may later restore an older backup. The service must then restart to migrate the
-        // data again.
+        // Record the time, since the update may have migrated a database. If a failover later
+        // restores a backup from before this time, the migration must run again.
         self.note_completed_update(name);
         self.clear_records_of_completed_update(name);
         // If the update has moved the service to another node, that may become its preferred node.
@@ -103,8 +102,8 @@ impl State {
         if self.allows(kinds::CONDITIONS) {
             // Recompute whether this one service is healthy.
             self.update_health_of(Some(name));
-            // If a git commit was marked as failed, and all its services are ready now, mark it as
-            // deployed.
+            // In a project that is deployed from git, a slow update may have marked its commit as
+            // failed. Mark the commit as deployed if all its services are ready now.
             self.note_late_success(name);
         }
     }

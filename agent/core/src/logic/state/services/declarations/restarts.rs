@@ -37,30 +37,31 @@ impl State {
         if !has_outdated_task {
             return;
         }
-        // The dependents keep their specs, so for them this is a restart. A failover is passed on
-        // as such, because it must not restart jobs further down the chain.
+        // The dependents keep their specs, so for them this is a plain restart. Only `Failover` is
+        // passed on: the dependents restart their own dependents in turn, and a failover must not
+        // rerun the run-to-completion jobs among those.
         let dependent_cause = match cause {
             VersionCause::Failover => VersionCause::Failover,
             _ => VersionCause::Restart,
         };
         // If this version is an automatic rollback or the retry of a failed version, override
         // `initializing`. Only a new change by the user may interrupt an initialization.
-        let policy = if self.undoes_or_repeats_failed_version(name) {
+        let effective_initializing = if self.undoes_or_repeats_failed_version(name) {
             InitializingDependents::LeaveRunning
         } else {
             initializing
         };
-        for dependent in self.dependents_to_restart(name, cause, policy) {
+        for dependent in self.dependents_to_restart(name, cause, effective_initializing) {
             let reason = format!("it restarts with {name}");
-            self.replace_tasks_with(&dependent, &reason, dependent_cause, policy);
+            self.replace_tasks_with(&dependent, &reason, dependent_cause, effective_initializing);
         }
     }
 
     /// Returns the services that must restart because the service `name` got a new version for this
     /// `cause`.
     ///
-    /// A database initializes a new volume at its first start, and a restart during that time can
-    /// damage the volume. `initializing` says whether to include such services anyway.
+    /// A restart can damage a volume that is still being initialized, as at a database's first
+    /// start. `initializing` says whether to include a service that is in that phase.
     fn dependents_to_restart(
         &self,
         name: &str,
@@ -74,7 +75,8 @@ impl State {
             }
             // A failover restarts only long-running services. Restarting a job would repeat its
             // work.
-            if cause == VersionCause::Failover && !self.is_running_server(other) {
+            let is_long_running = || self.is_running_server(other);
+            if cause == VersionCause::Failover && !is_long_running() {
                 continue;
             }
             let is_initializing_volume = || self.restart_interrupts_first_start(&other.name);

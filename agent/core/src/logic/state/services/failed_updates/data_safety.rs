@@ -158,9 +158,9 @@ impl State {
     /// update has moved the data, where `old_spec` would not find it.
     fn volumes_unsafe_for_old_spec(&self, name: &str, old_spec: &ServiceSpec) -> Vec<String> {
         let mut volumes = self.changed_volumes(name, old_spec);
-        // An update can move a container's files into a new volume, which `old_spec` does not
-        // mount. The only trace of such a move is that it clears `last_completed`, the previous
-        // working version. So if that field is empty, treat every new volume as unsafe.
+        // An update can move a container's files into a new volume, where `old_spec` would not find
+        // them. Such a move clears `last_completed` (the previous working version). So if that
+        // field is empty, any new volume may hold moved files.
         if let Some(service) = self.services.get(name)
             && service.last_completed.is_none()
         {
@@ -195,15 +195,15 @@ impl State {
     /// `restored_volume` from a backup. The rollback was blocked because the image of a failed
     /// update may have changed the service's volumes.
     ///
-    /// If no changed volume is left, this rolls the service back. If some remain to be restored, it
-    /// keeps the service from starting until then.
+    /// If no changed volume is left, this rolls the service back. If the backup itself has changed
+    /// data, nothing happens. Otherwise the service is kept from starting until the remaining
+    /// volumes are restored.
     fn continue_rollback_after_restore(&mut self, name: &str, restored_volume: &str) {
         let service = &self.services[name];
         let old_spec = service.rollback_target().map(|version| &service.specs[&version]);
-        // Without a spec to roll back to, this is `None`. The service is then held back below, and
-        // its list of changed volumes stays as it is.
-        let still_changed = old_spec.map(|old_spec| self.changed_volumes(name, old_spec));
-        if let Some(volumes) = &still_changed {
+        // The volumes that still have changed data, or `None` if there is no spec to compare with.
+        let unrestored_volumes = old_spec.map(|old_spec| self.changed_volumes(name, old_spec));
+        if let Some(volumes) = &unrestored_volumes {
             if volumes.is_empty() {
                 // The last argument lets dependent services restart even while they initialize a
                 // volume.
@@ -222,7 +222,7 @@ impl State {
             self.services.get_mut(name).and_then(|service| service.changed_data.as_mut())
         {
             changed.is_being_restored = true;
-            if let Some(volumes) = still_changed {
+            if let Some(volumes) = unrestored_volumes {
                 changed.volumes = volumes;
             }
         }

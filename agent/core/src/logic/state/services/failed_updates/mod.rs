@@ -155,15 +155,15 @@ impl State {
     ) -> Option<&'a [String]> {
         let (owner, secrets) = match origin {
             UpdateOrigin::Secrets(secrets) => (project.clone(), secrets),
-            // The project is deployed from git, and has inherited these secrets from the cluster's
-            // default project, `FIRST`, which configures that deploy.
+            // A project that is deployed from git inherits these secrets from the default project,
+            // `FIRST`.
             UpdateOrigin::DeploySecrets(secrets) => (ProjectName::FIRST, secrets),
             _ => return None,
         };
         // Inherited secrets are rolled back after any failure, as a failed git commit is. A
         // project's own secrets are rolled back only on request.
-        let is_from_git = owner != *project;
-        if !is_requested && !is_from_git {
+        let are_inherited = owner != *project;
+        if !is_requested && !are_inherited {
             return None;
         }
         // A service may still be initializing a new volume with these secrets, as a database does
@@ -441,11 +441,10 @@ impl State {
     /// healthy after the deadline.
     pub(super) fn forget_failure(&mut self, name: &str) {
         let project = ProjectName::from_full_name(name);
-        let Some(script) = self.script_of(&project) else { return };
-        // `script` is the project's record. Its field `failed` is set after an automatic rollback.
-        // The update that has now completed is then the rollback itself, and the new version has
-        // still failed.
-        let was_rolled_back = script.failed.is_some();
+        let Some(project_record) = self.script_of(&project) else { return };
+        // After an automatic rollback, the update that has now completed is that rollback. The
+        // failed version has not recovered, so keep its records.
+        let was_rolled_back = project_record.failed.is_some();
         if was_rolled_back {
             return;
         }
@@ -453,7 +452,7 @@ impl State {
         // There was no rollback, so the version that was marked as failed is still deployed. Remove
         // that mark once all its services work, unless a hook in the user's script has rejected the
         // version.
-        if let Some(deployed) = script.deployed()
+        if let Some(deployed) = project_record.deployed()
             && deployed.failure.is_some()
             && let Some(number) = deployed.number
             && !self.is_rejected(&project, number)
@@ -515,18 +514,19 @@ fn update_failure_records(
         }
         return;
     };
-    // Keep the evidence of the failure if this service has caused the rollback, and was itself
-    // rolled back. `service.version` counts changes to this service's spec, and is unrelated to the
-    // project's version numbers.
+    // Keep the evidence of the failure if this service has caused the rollback, and its own spec
+    // was rolled back.
+    let caused_rollback = failed.service == service.name;
+    let was_spec_rolled_back = before.is_some_and(|before| before.version != service.version);
     if let Some(before) = before
-        && failed.service == service.name
-        && before.version != service.version
+        && caused_rollback
+        && was_spec_rolled_back
     {
         service.rollback_reason = Some(failed.reason.clone());
         // The task of a failed migration command, whose log the user may want to read.
         service.failed_migration = before.failed_migration;
-        // `held_files` is the earlier value of `withheld_files`: uploaded files that were not
-        // copied into a volume. Their absence may have caused the failure.
+        // The uploaded files that were not copied into a volume. Their absence may have caused the
+        // failure.
         service.withheld_files = before.held_files.clone();
     }
 }

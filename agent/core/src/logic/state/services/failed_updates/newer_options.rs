@@ -19,19 +19,19 @@ impl State {
         applied_version: Option<&ModuleSet>,
         spec: &mut ServiceSpec,
     ) {
-        // Find out which Disco release made the deploy. Releases are identified by the number of
-        // their Raft log format. The oldest did not record it, and `None` is less than any number.
-        let log_format = match applied_version {
+        // Find the number of the Disco release that made the deploy; the code calls such a number a
+        // `kind`. The oldest releases recorded none, and `None` is less than any number.
+        let deploy_release = match applied_version {
             Some(version) => version.kind,
             None => Some(self.kinds_allowed()),
         };
         // `predates(kinds::X)` is true if the deploy is older than the release X. Each release is
         // named after one of its features, which need not be the option that is cleared here.
-        let predates = |format: u32| log_format < Some(format);
+        let predates = |release: u32| deploy_release < Some(release);
 
         // The first two options are also cleared while the cluster itself does not support them
         // yet.
-        let is_from_oldest_release = log_format.is_none();
+        let is_from_oldest_release = deploy_release.is_none();
         if is_from_oldest_release || !self.allows(kinds::FAILED_UPDATES) {
             // An explicit `order: "start-first"` for a service with volumes, whose old and new
             // tasks then share the data.
@@ -43,7 +43,7 @@ impl State {
             spec.declares_sigterm = None;
         }
         if let Some(container) = &mut spec.container {
-            container.clear_options_added_after(log_format.unwrap_or(0));
+            container.clear_options_added_after(deploy_release.unwrap_or(0));
         }
         if predates(kinds::MEASURED_MEMORY) {
             // This records an explicit `order: "start-first"` for a stateless service.
@@ -53,7 +53,8 @@ impl State {
         if predates(kinds::TIES) && spec.is_from_compose() {
             clear_node_hostname_constraint(spec);
         }
-        // Of the two fields for `start-first`, keep only the one that fits this service.
+        // `shares_data` records `start-first` for a service with volumes, and `written_start_first`
+        // for one without. Keep only the field that fits this service.
         clear_inapplicable_start_first(spec);
     }
 }

@@ -71,8 +71,7 @@ impl State {
     /// `name` can also be the name of a volume, for which the answer is always false.
     pub(crate) fn is_on_each_node(&self, name: &str) -> bool {
         let is_bind_mount = name.starts_with('/');
-        // `TIES` is the release that added this rule. It is off until the whole cluster runs that
-        // release.
+        // This rule is off until all nodes run a release that has it.
         if !is_bind_mount || !self.allows(kinds::TIES) {
             return false;
         }
@@ -130,7 +129,7 @@ impl State {
                 continue;
             }
             // This is `None` if no node is known to have files there, so that any node will do.
-            let with_files = self.nodes_with_files(service, (path, is_writable), report_of);
+            let nodes_with_files = self.nodes_with_files(service, (path, is_writable), report_of);
 
             // Compose files assume that all containers which mount a path see the same files. So
             // place the service on a node where other tasks write to this folder.
@@ -140,19 +139,19 @@ impl State {
                     service,
                     spec,
                     mount,
-                    with_files.as_deref(),
+                    nodes_with_files.as_deref(),
                     report_of,
                 ));
             }
 
             // Users copy read-only folders between nodes by hand, so a copy may be unfinished.
-            // Prefer the nodes whose copy matches the original.
-            if let Some(nodes) = &with_files {
+            // Prefer the nodes whose copy is complete.
+            if let Some(nodes) = &nodes_with_files {
                 ties.extend(self.tie_to_complete_copies(path, nodes));
             }
 
             // The service must run on a node that has the files.
-            if let Some(nodes) = with_files {
+            if let Some(nodes) = nodes_with_files {
                 ties.push(PlacementConstraint {
                     kind: ConstraintKind::Folder,
                     name: path.into(),
@@ -187,34 +186,27 @@ impl State {
     /// must run on n1 too, so that both see the same files. One that only reads there merely
     /// prefers n1.
     ///
-    /// `with_files` lists the nodes that may have files at `path`. The caller already restricts the
-    /// service to them. `None` means that there is no such restriction.
+    /// `nodes_with_files` lists the nodes that may have files at `path`. The caller already
+    /// restricts the service to them. `None` means that there is no such restriction.
     fn tie_to_writers(
         &self,
         service: &str,
         spec: &ServiceSpec,
         (path, is_writable): (&str, bool),
-        with_files: Option<&[NodeId]>,
+        nodes_with_files: Option<&[NodeId]>,
         report_of: PathLookup,
     ) -> Option<PlacementConstraint> {
-        // `reason` says why these nodes were chosen, and becomes the constraint's `kind`.
-        let (reason, nodes) = self.nodes_for_writers(spec, path, with_files, report_of);
+        let (kind, nodes) = self.nodes_for_writers(spec, path, nodes_with_files, report_of);
         if is_writable {
-            // For a service that an older Disco release has created, `has_firm_ties` is false. It
-            // gets only a preference, because it could fail over to any node before the upgrade,
-            // and still may.
+            // A service that an older release created gets only a preference, so that the upgrade
+            // does not take away its failover.
             let is_required = self.has_firm_ties(service);
-            return Some(PlacementConstraint {
-                kind: reason,
-                name: path.into(),
-                nodes,
-                is_required,
-            });
+            return Some(PlacementConstraint { kind, name: path.into(), nodes, is_required });
         }
 
         // Omit a preference that would not narrow the choice.
         let covers_all_nodes = nodes.len() >= self.nodes.len();
-        let repeats_other_constraint = with_files == Some(nodes.as_slice());
+        let repeats_other_constraint = nodes_with_files == Some(nodes.as_slice());
         if covers_all_nodes || repeats_other_constraint {
             return None;
         }
@@ -233,15 +225,14 @@ impl State {
         report_of: PathLookup,
     ) -> Option<Vec<NodeId>> {
         let nodes = || self.nodes.keys().copied();
-        let with_files: Vec<NodeId> =
+        let nodes_with_files: Vec<NodeId> =
             nodes().filter(|node| report_of(*node, path).is_some_and(|it| it.has_files)).collect();
-        if !with_files.is_empty() {
-            return Some(with_files);
+        if !nodes_with_files.is_empty() {
+            return Some(nodes_with_files);
         }
 
-        // No node reports files. The nodes on which the service ran last may have some
-        // nevertheless. Such a node may not have reported yet. Or it is offline, and the service
-        // may have written there after its last report.
+        // No node reports files. But a node on which the service ran last may have some, if it has
+        // not reported yet, or went offline after the service could write there.
         let has_no_report = |node: &NodeId| report_of(*node, path).is_none();
         let is_offline = |node: &NodeId| !self.is_present(*node);
         let last_nodes = self.last_nodes(service);
@@ -263,7 +254,7 @@ impl State {
         }
         // If only some nodes have reported, the folder may be on one of the rest, so wait for
         // those.
-        self.nodes_that_may_have_unreported_folder(path, report_of)
+        self.limit_until_folder_is_reported(path, report_of)
     }
 
     /// Returns the nodes that a new service is limited to if it mounts the read-only folder `path`,
@@ -273,7 +264,7 @@ impl State {
     /// the service must wait rather than start on n1:
     /// - If n2 is online, the result is an empty list, which allows no node until n2 has reported.
     /// - If n2 is offline, the result is n2, so the service waits for n2 to return.
-    fn nodes_that_may_have_unreported_folder(
+    fn limit_until_folder_is_reported(
         &self,
         path: &str,
         report_of: PathLookup,
@@ -287,9 +278,8 @@ impl State {
         if unreported_count == 0 || unreported_count == self.nodes.len() {
             return None;
         }
-        // Leave out the online nodes (`is_present`), so that the service does not start there on a
-        // guess. They will report soon, and this decision is then made again. If some unreported
-        // nodes are online and others offline, the result is the offline ones.
+        // Allow only the offline nodes. The online ones will report soon, and this decision is then
+        // made again.
         Some(unreported().filter(|node| !self.is_present(*node)).collect())
     }
 
@@ -301,13 +291,13 @@ impl State {
     /// - `WrittenFolder`: tasks have written to the folder on these nodes.
     /// - `NewFolder`: no task has written to the folder yet, though it may have other files.
     ///
-    /// `with_files` is `None` if no node is known to have files at `path`. `report_of` returns a
-    /// node's last report on a path.
+    /// `nodes_with_files` is `None` if no node is known to have files at `path`. `report_of`
+    /// returns a node's last report on a path.
     fn nodes_for_writers(
         &self,
         spec: &ServiceSpec,
         path: &str,
-        with_files: Option<&[NodeId]>,
+        nodes_with_files: Option<&[NodeId]>,
         report_of: PathLookup,
     ) -> (ConstraintKind, Vec<NodeId>) {
         let nodes = || self.nodes.keys().copied();
@@ -337,7 +327,7 @@ impl State {
         }
         // No task has written to the folder, but some nodes have files in it, for example from the
         // user. The caller already limits the service to those nodes, so exclude none here.
-        if with_files.is_some() {
+        if nodes_with_files.is_some() {
             return (ConstraintKind::NewFolder, nodes().collect());
         }
         // The folder is empty everywhere. Choose the node of the service's volumes, or else one
@@ -418,8 +408,7 @@ impl State {
             Command::ServiceRestart(name) => ProjectName::from_full_name(name),
             // These deploy (`ModulesPut`) or roll back the cluster's default project.
             Command::ModulesPut(_) | Command::ModulesRollback => ProjectName::FIRST,
-            // The first two changes start services, and the next two deploy the project. The last
-            // three roll it back.
+            // These changes start services, deploy the project, or roll it back.
             Command::Project {
                 project,
                 change:
@@ -433,9 +422,8 @@ impl State {
             } => project.clone(),
             _ => return false,
         };
-        // Look for a bind mount of ordinary files, as opposed to a socket or system path. Skip a
-        // path that has a volume record. The record says which node has the files, so no reports
-        // are needed.
+        // Look for a bind mount of ordinary files (`Data`). Skip one that is tracked like a volume,
+        // because the cluster already knows which node has its files.
         let has_folder = |spec: &ServiceSpec| {
             spec.constraining_paths(PathKind::Data).any(|(path, _)| !self.is_volume_of(spec, path))
         };

@@ -42,15 +42,15 @@ impl State {
     /// Returns the service's home nodes, except for those that are leaving the cluster or lack the
     /// service's labels.
     ///
-    /// There is normally one. But a service from before homes were recorded got all the nodes on
-    /// which its replicas were running.
+    /// There is normally one. A service that is older than this feature can have several: all the
+    /// nodes on which it ran at the upgrade.
     pub(crate) fn homes(&self, service: &str, spec: &ServiceSpec) -> Vec<NodeId> {
         let recorded =
             self.declared_service(service).and_then(|service| service.first_nodes.clone());
         let mut homes = recorded.unwrap_or_default();
 
-        // While no homes are recorded, the nodes of the current tasks stand in. A one-off task uses
-        // those of the service that it belongs to.
+        // Homes are recorded only once all nodes run a release that supports them. Until then, use
+        // the nodes of the current tasks. A one-off task uses those of its service.
         if !self.allows(kinds::TIES) {
             let declared_name = service_of_one_off(service).unwrap_or(service);
             homes.extend(self.tasks_of(declared_name).map(|task| task.node));
@@ -94,9 +94,9 @@ impl State {
             return None;
         }
 
-        // `stack_of` returns this service and those connected to it by a network or a dependency. A
-        // service with data prefers a node that already has data of that group. Otherwise the group
-        // would depend on two nodes, and stop if either fails.
+        // A service with data prefers a node that already has data of its stack: the services
+        // connected to it by a network or a dependency. Otherwise the stack would stop if either of
+        // two nodes fails. Any other service considers only its own mounts.
         let has_data = self.keeps_data_on_node(spec);
         let related_specs = if has_data { self.stack_of(service) } else { vec![spec] };
         let mut volumes = related_specs.iter().flat_map(|spec| volumes_and_written_folders(spec));
@@ -233,7 +233,7 @@ impl State {
     /// that depends on the node: it uses the host, or a folder that its replicas write to. If a
     /// service from an older release did so already, its node remains a mere preference, so that an
     /// upgrade does not take away its failover.
-    pub(in crate::logic::state) fn note_new_ties(
+    pub(in crate::logic::state) fn pin_if_newly_host_dependent(
         &mut self,
         service: &str,
         next_spec: &ServiceSpec,

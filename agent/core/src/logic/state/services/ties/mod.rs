@@ -91,17 +91,16 @@ impl State {
         ties.extend(self.folder_ties(service, spec, report_of));
         ties.extend(spec.cdi_devices().filter_map(|device| self.device_tie(device, report_of)));
 
-        let named = self.named_nodes(spec);
-        // `named` has the nodes that match the name in `place.node`. Obey that option only if such
-        // a node also has the service's data.
+        let requested_nodes = self.named_nodes(spec);
+        // Obey the option `place.node` only if a node of that name also has the service's data.
         if let Some(name) = spec.named_node()
-            && named.iter().any(|node| has_all_data(*node, &ties))
+            && requested_nodes.iter().any(|node| has_all_data(*node, &ties))
         {
-            ties.push(self.named_node_tie(service, spec, name, named));
+            ties.push(self.named_node_tie(service, spec, name, requested_nodes));
         } else {
             // No choice by the user applies, so keep the service on the machine whose sockets or
             // network it uses.
-            ties.extend(self.host_ties(service, spec, &named, report_of));
+            ties.extend(self.host_ties(service, spec, &requested_nodes, report_of));
         }
         ties
     }
@@ -190,9 +189,8 @@ impl State {
             return Vec::new();
         }
 
-        // A service without a home gets only preferences. So does a service from an older Disco
-        // release (`has_firm_ties` is false), because it could fail over to any node before the
-        // upgrade.
+        // A service without a home gets only preferences. So does one from an older release, so
+        // that the upgrade does not take away its failover.
         let homes = self.homes(service, spec);
         let is_required = self.has_firm_ties(service) && !homes.is_empty();
         let mut ties = Vec::new();

@@ -44,9 +44,8 @@ impl State {
     /// The user can then sync the copies, or declare them good enough with `disco volume accept`.
     fn describe_sole_folder(&self, node: &NodeRecord, path: &str) -> RemovalObstacle {
         let holders = Vec::from_iter(self.copies_of_folder(path).into_keys());
-        // The copies differ if filtering for those that match the original removes any node.
-        let copies_differ =
-            holders.len() > 1 && self.nodes_with_complete_copy(path, &holders) != holders;
+        let are_all_complete = || self.nodes_with_complete_copy(path, &holders) == holders;
+        let copies_differ = holders.len() > 1 && !are_all_complete();
         let (what, remedy) = if copies_differ {
             (
                 "full set of files",
@@ -113,7 +112,7 @@ impl State {
         if node.host.as_ref().is_some_and(|host| host.written.contains(path)) {
             return !specs.any(|spec| spec.is_on_each_node(path));
         }
-        if self.nodes.values().any(|other| self.can_replace_folder(other, node, path)) {
+        if self.nodes.values().any(|other| self.has_equally_good_copy(other, node, path)) {
             return false;
         }
         // The only copy matters if a service still mounts it.
@@ -125,7 +124,7 @@ impl State {
     ///
     /// Users copy such folders between nodes by hand, so copies can be unfinished. One of them
     /// counts as the original, and a copy is *complete* if it matches that one.
-    fn can_replace_folder(&self, other: &NodeRecord, leaving: &NodeRecord, path: &str) -> bool {
+    fn has_equally_good_copy(&self, other: &NodeRecord, leaving: &NodeRecord, path: &str) -> bool {
         let has_files = self.content_at(other.id, path).is_some_and(|it| it.has_files);
         if other.id == leaving.id || !self.stays(other) || !has_files {
             return false;
@@ -137,9 +136,9 @@ impl State {
         if is_complete(leaving) {
             return is_complete(other);
         }
-        // The leaving copy differs from the original, and may be the better one: someone may have
-        // deleted files from the original by mistake. So require that the other copy is at least as
-        // large, if both sizes are known.
+        // A copy that differs from the original is not always worse: files may have been deleted
+        // from the original by mistake. So require that the other copy is at least as large, if
+        // both sizes are known.
         let measured_bytes =
             |node: &NodeRecord| Some(node.host.as_ref()?.sizes.get(path)?.size?.bytes);
         match (measured_bytes(other), measured_bytes(leaving)) {
