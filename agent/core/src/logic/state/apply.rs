@@ -1,10 +1,8 @@
 //! Applies the commands of the Raft log to the replicated state. The result depends only on the
-//! state and the log entry, and a refused command changes nothing.
+//! state and the log entry. A refused command has no effect of its own.
 //!
 //! All managers must compute the same state, so a new rule stays off until the whole cluster is
-//! upgraded. Each rule belongs to a *feature level*: a number, for which `kinds` has a named
-//! constant. `kinds_allowed` is the cluster's level, and `allows(X)` tests whether it has reached
-//! X.
+//! upgraded. `allows(kinds::X)` tests whether the cluster has reached the *feature level* X.
 
 use super::{State, events::bounded};
 use crate::logic::kinds;
@@ -192,7 +190,7 @@ impl State {
             // Delete the temporary secrets of each `disco run` whose one-off service is gone.
             self.drop_secrets_of_ended_runs();
         }
-        // Delete the lasting secrets that no Compose file, service or volume needs any more.
+        // Delete the other secrets that no Compose file, service or volume needs any more.
         if may_free_secrets && outcome == CommandOutcome::Done {
             self.delete_obsolete_secrets();
         }
@@ -434,14 +432,12 @@ impl State {
     /// Refuses a number outside the limits or the autoscaling range. Also refuses to go below the
     /// number of machines that hold data.
     fn scale(&mut self, nodes: u32, replaced_node: Option<NodeId>) -> CommandOutcome {
-        // Three limits apply: the most nodes that Disco supports (`nodes_max`), the user's own
-        // limit (`settings.max_nodes`), and the autoscaling range (`settings.nodes`).
-        let nodes_max = self.capacity().nodes;
-        if nodes == 0 || nodes as usize > nodes_max {
+        let supported_nodes = self.capacity().nodes;
+        if nodes == 0 || nodes as usize > supported_nodes {
             return CommandOutcome::refused(
                 "invalid",
                 format!(
-                    "a cluster keeps 1 to {nodes_max} nodes, not {nodes}; `disco destroy` ends it"
+                    "a cluster keeps 1 to {supported_nodes} nodes, not {nodes}; `disco destroy` ends it"
                 ),
             );
         }
@@ -451,8 +447,9 @@ impl State {
                 max: self.settings.max_nodes,
             });
         }
-        if let Some(range) =
-            self.settings.nodes.filter(|range| !(range.min..=range.max).contains(&nodes))
+        let autoscaling_range = self.settings.nodes;
+        if let Some(range) = autoscaling_range
+            && !(range.min..=range.max).contains(&nodes)
         {
             let message = format!(
                 "the cluster follows the load with {} to {} nodes; change `nodes` in cluster.js",
@@ -474,7 +471,7 @@ impl State {
 
         // After a cluster restore, each service waits until a certain number of nodes is ready.
         // Lower that number to at most `nodes`, or the service would wait forever.
-        self.count_awaited_nodes(nodes);
+        self.cap_awaited_nodes(nodes);
         self.replaced_node = replaced_node;
         if nodes != self.desired_nodes {
             self.desired_nodes = nodes;
@@ -517,9 +514,7 @@ impl State {
         settings: &mut Settings,
         change: &SettingsChange,
     ) -> Result<(), String> {
-        // The most nodes that Disco supports. The setting `max_nodes` is the user's own, lower
-        // limit.
-        let nodes_max = self.capacity().nodes;
+        let supported_nodes = self.capacity().nodes;
         if let Some(managers) = change.managers {
             if ![1, 3, 5, 7].contains(&managers) {
                 return Err(format!("managers is 1, 3, 5 or 7, not {managers}"));
@@ -527,19 +522,21 @@ impl State {
             settings.managers = managers;
         }
         if let Some(max) = change.max_nodes {
-            if max == 0 || max as usize > nodes_max {
-                return Err(format!("max_nodes is 1 to {nodes_max}, not {max}"));
+            if max == 0 || max as usize > supported_nodes {
+                return Err(format!("max_nodes is 1 to {supported_nodes}, not {max}"));
             }
             settings.max_nodes = max;
         }
         if let Some(min) = change.min_nodes {
-            if min as usize > nodes_max {
-                return Err(format!("min_nodes is at most {nodes_max}, not {min}"));
+            if min as usize > supported_nodes {
+                return Err(format!("min_nodes is at most {supported_nodes}, not {min}"));
             }
             settings.min_nodes = min;
         }
-        // `nodes` is the autoscaling range. A change wraps the new value, which may be "no range".
-        settings.nodes = change.nodes.map_or(settings.nodes, |change| change.0);
+        if let Some(autoscaling_range) = change.nodes {
+            // An inner `None` turns autoscaling off.
+            settings.nodes = autoscaling_range.0;
+        }
         State::check_node_range(settings)?;
 
         settings.max_launches_per_hour =
@@ -648,17 +645,15 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Updates a node's record with what the node reports about itself.
-    ///
-    /// `commands_known` is the highest feature level that the node's Disco release supports. The
-    /// record calls this number `newest_known_kind`.
+    /// Updates a node's record with what the node reports about itself. `feature_level` is the
+    /// highest one that the node's Disco release supports.
     fn node_update(
         &mut self,
         id: NodeId,
         address: String,
         cpus: u32,
         memory: u64,
-        commands_known: u32,
+        feature_level: u32,
     ) -> CommandOutcome {
         let Some(node) = self.nodes.get_mut(&id) else {
             return CommandOutcome::refused("not_found", format!("no node {id}"));
@@ -672,7 +667,7 @@ impl State {
         node.address = address;
         node.cpus = cpus;
         node.memory = memory;
-        node.newest_known_kind = commands_known;
+        node.newest_known_kind = feature_level;
         CommandOutcome::Done
     }
 
@@ -721,7 +716,7 @@ impl State {
         self.check_update_backups();
         // After a cluster restore, services wait until enough nodes are ready. End that wait if
         // there are enough now, without lowering the required number.
-        self.count_awaited_nodes(u32::MAX);
+        self.cap_awaited_nodes(u32::MAX);
         self.update_service_health();
     }
 
@@ -732,8 +727,8 @@ impl State {
         };
         node.drained = drain;
 
-        // If autoscaling was draining this node, the caller takes over, so that autoscaling neither
-        // terminates the machine nor ends the drain.
+        // This command overrides a drain that autoscaling has begun. Forget that drain, so that
+        // autoscaling neither terminates the machine nor ends the drain.
         self.retiring.take_if(|retiring| *retiring == id);
         match (node.state, drain) {
             (NodeState::Ready, true) => {

@@ -249,9 +249,8 @@ impl State {
         let defaults = State::empty_with_log_format(log_format);
         let mut state = State { cluster, name, ca, stamp_ms, ..defaults };
 
-        // A launch is identified by its log index and by `epoch`, which counts the cluster's
-        // disaster recoveries. The first machine was launched before the log existed, so both are
-        // 0. `ordinal` is a machine's serial number.
+        // A machine's record is keyed by the operation that launched the machine. The first one was
+        // launched before the log existed, so its operation has zeros as its position in the log.
         if let Some(id) = &node.instance {
             let operation = OperationId { cluster, epoch: 0, index: 0 };
             let record = InstanceRecord {
@@ -285,8 +284,8 @@ impl State {
     /// Returns the initial state of a new cluster whose log uses the format version `log_format`.
     /// Fields that a release with this format would not know stay unset.
     fn empty_with_log_format(log_format: u32) -> State {
-        // `KINDS_BEFORE_CEILING` is the last format of the oldest releases. Those stored neither an
-        // upper limit for the format nor a list of admins.
+        // In the names below, "kinds" means a format version. Early releases stored neither an
+        // upper limit (ceiling) for the format nor a list of admins.
         let is_newer_than_oldest_releases = log_format > KINDS_BEFORE_CEILING;
         State {
             // The first node is Raft member 1.

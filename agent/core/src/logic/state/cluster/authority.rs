@@ -40,16 +40,17 @@ impl State {
             .collect();
 
         // In the last stage, `self.ca` is already the new CA and the rotation holds the old one.
-        let show_newest = stage == Some(RotationStage::Showing);
-        if show_newest {
+        // Restore the order "old, new".
+        let presents_new_certificate = stage == Some(RotationStage::Showing);
+        if presents_new_certificate {
             trusted.reverse();
         }
-        let certify = stage >= Some(RotationStage::Certifying);
+        let needs_new_certificate = stage.is_some_and(|stage| stage >= RotationStage::Certifying);
         TrustedCas {
             trusted,
-            certify,
+            certify: needs_new_certificate,
             version: self.ca_version,
-            show_newest,
+            show_newest: presents_new_certificate,
             admins: self.admin_access(),
         }
     }

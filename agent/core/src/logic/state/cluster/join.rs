@@ -166,9 +166,9 @@ impl State {
         if self.nodes.len() >= max {
             return Err(CommandOutcome::because(RefusalReason::TooManyNodes { max }));
         }
-        // The node's software must know the newest generation of commands that the Raft log
-        // contains.
-        if joiner.newest_known_kind < self.kinds_in_use {
+        // Both numbers are versions of the Raft log's format.
+        let can_read_log = joiner.newest_known_kind >= self.kinds_in_use;
+        if !can_read_log {
             let reason = format!(
                 "this build understands commands up to {}, the cluster uses {}",
                 joiner.newest_known_kind, self.kinds_in_use

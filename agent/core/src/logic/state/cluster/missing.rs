@@ -299,7 +299,7 @@ impl State {
     /// not all start on the first node. This function ends the waits that are now satisfied. It
     /// also limits them to `desired_nodes`, because a user who scales down does not want to wait
     /// for more.
-    pub(in crate::logic::state) fn count_awaited_nodes(&mut self, desired_nodes: u32) {
+    pub(in crate::logic::state) fn cap_awaited_nodes(&mut self, desired_nodes: u32) {
         let Some(origin) = &mut self.origin else { return };
         let ready =
             self.nodes.values().filter(|node| node.state == NodeState::Ready).count() as u32;

@@ -127,11 +127,8 @@ impl ClusterBackup {
     ) {
         let cluster = self.state.cluster;
         let last_assigned_number = self.state.volumes.as_ref().map_or(0, |volumes| volumes.last);
-        for (id, content) in found {
-            // The key is the cluster that created the repository, and the repository's number in
-            // that cluster. The value is its path inside `location`, and the ids of its snapshots.
-            let (creator, number) = id;
-            let (path, snapshots) = content;
+        // Each cluster numbers the repositories that it creates. `path` is relative to `location`.
+        for ((creator, number), (path, snapshots)) in found {
             let Some(repository) = self.state.repository_mut(*number) else {
                 let was_created_after_backup =
                     *creator == cluster && *number > last_assigned_number;
@@ -151,14 +148,12 @@ impl ClusterBackup {
             repository.location = location.clone();
             repository.found_at = Some(path.clone());
 
-            // `at_ms()` is the time of the newest listed backup. It goes back if
-            // `reconcile_snapshots` finds that backup missing and drops it from the list.
+            // Note the time of the newest listed backup, before missing backups are dropped.
             let expected_newest_ms = repository.at_ms();
             let has_newer_snapshots = reconcile_snapshots(repository, snapshots);
-            // Report newer data only if the backed-up cluster has written it. That cluster only
-            // read the repositories that it had inherited.
-            let is_own_repository = repository.origin.is_none();
-            if has_newer_snapshots && is_own_repository {
+            // A cluster only reads an inherited repository, so newer data there is not its own.
+            let is_inherited = repository.origin.is_some();
+            if has_newer_snapshots && !is_inherited {
                 report.newer_data.insert(repository.volume_name().to_owned());
             }
             if repository.at_ms() < expected_newest_ms {
@@ -167,28 +162,26 @@ impl ClusterBackup {
         }
     }
 
-    /// Returns the bucket or folder to which the old cluster wrote the backups that are now at
-    /// `location`. The two differ if the user has copied the backups elsewhere.
+    /// Returns the bucket or folder to which the old cluster wrote the repositories that were
+    /// `found` at `location`. The two differ if the user has copied the backups elsewhere.
     ///
-    /// `content` lists the repositories found at `location`, keyed by the cluster that created them
-    /// and their number. Among the old cluster's configured locations, this picks the first that
-    /// applies:
+    /// Picks one of the old cluster's configured destinations, in this order of preference:
     /// - the one with the same address as `location`;
-    /// - the one in which the state's records place a repository from `content`;
+    /// - the one to which the old cluster wrote a `found` repository;
     /// - the only one, if just one is configured.
     fn matching_configured_location(
         &self,
         location: &BackupDestination,
-        content: &FoundRepositories,
+        found: &FoundRepositories,
     ) -> Option<BackupDestination> {
         let configured: Vec<BackupDestination> = self
             .state
             .cluster_backup_locations()
             .into_iter()
-            .map(|(_, location)| location)
+            .map(|(_, destination)| destination)
             .collect();
-        let of_this_cluster = content.keys().filter(|(cluster, _)| *cluster == self.state.cluster);
-        let written_to: Vec<BackupDestination> = of_this_cluster
+        let of_old_cluster = found.keys().filter(|(cluster, _)| *cluster == self.state.cluster);
+        let written_to: Vec<BackupDestination> = of_old_cluster
             .filter_map(|(_, number)| self.state.repository(*number)?.external_storage())
             .collect();
         for address in [location].into_iter().chain(&written_to) {
@@ -225,9 +218,8 @@ impl ClusterBackup {
                 }
                 _ => continue,
             }
-            // cluster.js still names `from`, so applying it again would undo this change. The
-            // leader applies the script's output whenever its hash differs from `digest`.
-            // `UNKNOWN_DIGEST` is a placeholder that makes the next output count as unchanged.
+            // cluster.js still names `from`, so the leader must not reapply it on its own. With
+            // this special value, the leader accepts the script's next output as already applied.
             script.digest = UNKNOWN_DIGEST;
             is_redirected = true;
         }
@@ -287,10 +279,12 @@ impl ClusterBackup {
         let volumes = self.state.volumes.get_or_insert_default();
 
         // Volumes are numbered in order of creation. Copy those that were created later and have a
-        // backup, so that a deploy does not create them empty.
+        // backup. Otherwise, a deploy after the restore would create them anew, without data.
         let last_assigned_number = volumes.last;
         for (name, volume) in &newer_volumes.by_name {
-            if volume.number > last_assigned_number && newer.source_of(name).is_some() {
+            let was_created_later = volume.number > last_assigned_number;
+            let has_backup = || newer.source_of(name).is_some();
+            if was_created_later && has_backup() {
                 volumes.by_name.entry(name.clone()).or_insert_with(|| volume.clone());
             }
         }
@@ -327,10 +321,9 @@ impl ClusterBackup {
             }
         }
         // A bind mount's backups belong to a volume record that is named after its path, so rename
-        // that record too. The map gives, for each new path, the old path in the newest version.
-        self.swap_volume_paths(moves.last_used_old_by_new);
-        // The leader redeploys a project if the hash of its configuration changes, as it will with
-        // the new paths. Mark the hash as unknown, so that the leader only records the next one.
+        // that record too.
+        self.swap_volume_paths(moves.previous_by_new);
+        // Keep the leader from taking the new paths for a changed configuration, and redeploying.
         self.state.mark_declaration_digests_unknown([project.clone()].into());
     }
 
@@ -355,9 +348,8 @@ impl ClusterBackup {
 /// Copies records of backup repositories from the `newer` state into `volumes`. Skips the
 /// repositories that belong to none of the volumes in `volumes`.
 fn adopt_repositories(volumes: &mut Volumes, newer: &Volumes) {
-    // Suppose that an import has replaced the data of volume 3 in `newer`. The volume then has a
-    // new number. A repository whose newest backup is from before the import has `replaced_volume`
-    // 3.
+    // A volume gets a new number when a user replaces its data, for example by an import. The
+    // repositories that still hold the old data keep the old number in `replaced_volume`.
     let replaced_volumes: BTreeSet<u64> =
         newer.repositories.values().filter_map(|repository| repository.replaced_volume).collect();
 
@@ -372,7 +364,8 @@ fn adopt_repositories(volumes: &mut Volumes, newer: &Volumes) {
         // whose newest backup has the imported data.
         let was_replaced = replaced_volumes.contains(&volume.number);
         let has_old_data = repository.replaced_volume == Some(volume.number);
-        if was_replaced && !has_old_data {
+        let has_imported_data = was_replaced && !has_old_data;
+        if has_imported_data {
             continue;
         }
         volumes.repositories.insert(*number, attached_to_volume(repository, name, volume.number));
@@ -439,7 +432,7 @@ struct PathMoves {
     new_by_old: BTreeMap<String, String>,
     /// For each new path, the old path in the newest version. The folder may have moved before, and
     /// only its latest path has the data that is in use.
-    last_used_old_by_new: BTreeMap<String, String>,
+    previous_by_new: BTreeMap<String, String>,
 }
 
 /// Updates the absolute paths of the bind mounts in the `files` of one stored project version, and
@@ -457,10 +450,9 @@ fn move_mounted_paths(
     let bind_mounts = &mut list.on_node;
     for (relative_path, absolute_path) in bind_mounts {
         let new_path = resolve(relative_path);
-        // Record the reverse mapping too, from the new path to the old. If the folder has moved
-        // before, the versions have different old paths. The newest version comes last, so its path
-        // is kept.
-        moves.last_used_old_by_new.insert(new_path.clone(), absolute_path.clone());
+        // If the folder has moved before, the versions have different old paths. The newest version
+        // comes last, so its path is the one that stays in this map.
+        moves.previous_by_new.insert(new_path.clone(), absolute_path.clone());
         // Subfolders with credentials are hidden from containers. Hide them at the new path too.
         for hidden in old_list.hidden.iter().filter(|hidden| contains(absolute_path, hidden)) {
             list.hidden.insert(hidden.replacen(&*absolute_path, &new_path, 1));

@@ -29,10 +29,10 @@ use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A placeholder for `ScriptRecord::digest`. A backup can change the specs of a project's services
-/// (`drop_initial_volume_files`, `adopt_files`), and then the real digest of the project's declaration
-/// is unknown. With this placeholder, the next declaration from the same modules is treated as
-/// unchanged. Otherwise that declaration would be applied again, and would undo changes that users
-/// have made by hand.
+/// (`drop_initial_volume_files`, `adopt_files`), and then the real digest of the project's
+/// declaration is unknown. With this placeholder, the next declaration from the same modules is
+/// treated as unchanged. Otherwise that declaration would be applied again, and would undo changes
+/// that users have made by hand.
 pub(in crate::logic::state) const UNKNOWN_DIGEST: u64 = 0;
 
 /// The content of a backup file, before its encryption.
@@ -89,8 +89,9 @@ impl ClusterBackup {
             codec::decode(bytes).map_err(|_| ClusterBackupError::Undecodable)?;
         let state = &backup.state;
         let key = backup.secrets_key.as_bytes();
-        // The backed-up cluster may have used a newer generation of commands than this build knows.
-        if state.kinds_allowed() > KINDS_KNOWN {
+        // Both numbers are versions of the Raft log's format.
+        let is_from_newer_release = state.kinds_allowed() > KINDS_KNOWN;
+        if is_from_newer_release {
             return Err(ClusterBackupError::TooNew);
         }
 
@@ -160,9 +161,9 @@ impl ClusterBackup {
 
     /// Makes the restored services use the user's local copies of files that a deploy had uploaded.
     ///
-    /// Suppose that a service mounts `./config`, which a deploy has uploaded as an archive. The
-    /// user's copy has the same content but other modification times, so its archive has other
-    /// digests (for its image and layer). The mount must refer to those.
+    /// Suppose that a service mounts `./config`, which a deploy has uploaded as a container image.
+    /// The user's copy has the same content but other modification times, so its image has other
+    /// digests. The mount must refer to those.
     ///
     /// `matching_content` gets a service's name and one of its mounts. It returns the digests of
     /// the user's copy, if that has the same content.
@@ -194,9 +195,7 @@ impl ClusterBackup {
                 image.digest = digests.image;
             }
         });
-        // The leader redeploys a project when the hash of its configuration changes, as it will
-        // with the new digests. Mark the hash as unknown, so that the leader only records the next
-        // one.
+        // Keep the leader from taking the new digests for a changed configuration, and redeploying.
         state.mark_declaration_digests_unknown(changed_projects);
     }
 

@@ -102,7 +102,7 @@ impl State {
         self.kept_manifests = kept_manifests;
         self.isolates_builds = isolates_builds;
 
-        self.count_awaited_nodes(awaited_nodes);
+        self.cap_awaited_nodes(awaited_nodes);
         self.restore_services();
         // As after `disco start`, these services wait until their dependencies are ready.
         for name in dependent_services {
@@ -231,12 +231,14 @@ impl State {
             .map(|(_, volume)| volume.number)
             .collect();
         let Some(volumes) = &mut self.volumes else { return };
-        // Clear what only makes sense with the old nodes: the trash, the nodes' time zones, running
-        // moves, standby copies and mirrors. Also forget the cloud disks, which the old cluster may
-        // still use.
-        (volumes.trashed, volumes.zones, volumes.moving, volumes.disks, volumes.standbys) =
-            Default::default();
+        // Clear what only makes sense with the old nodes.
+        volumes.trashed = Default::default();
+        volumes.zones = Default::default();
+        volumes.moving = Default::default();
+        volumes.standbys = Default::default();
         volumes.mirrors = None;
+        // Forget the cloud disks, which the old cluster may still use.
+        volumes.disks = Default::default();
         volumes.by_name.retain(|_, volume| !system_paths.contains(&volume.number));
         self.restore_repositories(old_cluster);
     }

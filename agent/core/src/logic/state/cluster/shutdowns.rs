@@ -70,13 +70,14 @@ impl State {
             return None;
         }
         if is_shutting_down {
-            // Not every shutdown is worth recording. `shutdown_order` is `None` if no volume would
-            // be restored elsewhere anyway, or if too few managers are up to commit the command.
+            // `shutdown_order` is the node's instruction to announce its shutdown. There is none if
+            // no volume would be restored elsewhere, or too few managers are up to commit it.
             let should_announce = self.shutdown_order(node).is_some();
             return should_announce.then_some(Command::NodeShutdown { node, boot: Some(boot) });
         }
         // The node is running again. A command without `boot` ends its recorded shutdown.
-        recorded.is_some().then_some(Command::NodeShutdown { node, boot: None })
+        let end_shutdown = Command::NodeShutdown { node, boot: None };
+        recorded.is_some().then_some(end_shutdown)
     }
 
     /// Records that a node is about to stop on purpose, or, if `boot` is `None`, that it runs

@@ -142,13 +142,12 @@ impl ClockSetBack {
             .chain([&mut repository.newest_round_ms, &mut repository.due_round_ms])
             .flatten()
             .for_each(|at| self.correct(at));
-        // A pending cleanup refers to the newest backup that it will delete, which is no longer
-        // listed.
-        let unlisted = repository.pruning.iter_mut().flat_map(|pruning| &mut pruning.up_to);
+        // A pending cleanup has its own record of the newest backup that it will delete.
+        let being_pruned = repository.pruning.iter_mut().flat_map(|pruning| &mut pruning.up_to);
         repository
             .older_backups
             .iter_mut()
-            .chain(unlisted)
+            .chain(being_pruned)
             .for_each(|backup| self.correct(&mut backup.at_ms));
     }
 }

@@ -77,9 +77,10 @@ impl State {
                 users.flat_map(|spec| self.architectures_for_service(spec)).collect();
             (name.clone(), architectures)
         };
-        // Build options apply to the whole cluster, and only its default ("first") project sets
-        // them. For any other project, read them from the default project's record, `self.script`.
-        let options = if project.is_first() { &declared.builds } else { &self.script.builds };
+        // Build options apply to the whole cluster, and only its default project sets them.
+        let is_default_project = project.is_first();
+        let stored_options = &self.script.builds;
+        let options = if is_default_project { &declared.builds } else { stored_options };
         // `BUILDER` is the name of the builder image, which may not have been pushed yet.
         let builder_architectures =
             self.pushed_image(BUILDER).and_then(|image| self.architectures_of(&image).cloned());
@@ -187,9 +188,9 @@ impl State {
         node: &NodeRecord,
         options: &BuildOptions,
     ) -> ServiceSpec {
-        let memory = options.memory.unwrap_or(node.memory / 2);
+        let memory_or_default = options.memory.unwrap_or(node.memory / 2);
         let limits = [
-            ("MEMORY", memory),
+            ("MEMORY", memory_or_default),
             ("CACHE", options.cache_bytes),
             ("SECONDS", options.deadline_ms.div_ceil(1000)),
         ];
@@ -198,14 +199,13 @@ impl State {
             .into_iter()
             .map(|(name, limit)| (format!("BUILD_{name}"), limit.to_string()))
             .chain(user_namespace.map(|mode| ("BUILD_USER_NAMESPACE".into(), mode.into())));
-        // If the user has set no memory limit, leave it out of the spec. The node then overwrites
-        // `BUILD_MEMORY` with its free memory. A node with an older release keeps the default from
-        // above, which is half of its memory.
         let memory_limit = if self.allows(kinds::MEMORY_OPTIONS) {
+            // Without a limit, the node overwrites `BUILD_MEMORY` with its free memory, unless its
+            // release is too old for that.
             options.memory
         } else {
             // Until the cluster's upgrade is finished, always set a limit, as older releases do.
-            Some(memory)
+            Some(memory_or_default)
         };
         ServiceSpec {
             command: vec![program.into()],
@@ -229,8 +229,8 @@ impl State {
         // Clusters that were created before this option existed use no user namespace by default.
         let is_on_by_default = self.isolates_builds.is_some();
         match options.user_namespace {
-            // An old builder image would ignore the variable, and build without a user namespace.
-            // It lacks the program `disco-isolate`, so the build fails instead.
+            // The build must fail rather than run without isolation. Old builder images ignore the
+            // variable, so start a program that only newer images have.
             Some(true) => ("disco-isolate", Some("required")),
             Some(false) => ("disco-build", Some("no")),
             None if is_on_by_default => ("disco-build", Some("preferred")),

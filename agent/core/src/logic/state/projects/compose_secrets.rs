@@ -63,9 +63,9 @@ impl State {
             };
             // Both values are encrypted, and equal values encrypt to the same bytes.
             let has_same_value = stored.sealed == **secret.value;
-            // The user may have overridden a variable inside this value, like `${PASSWORD}`. Do not
-            // roll back to a secret that lacks the variable's position, because the override would
-            // be lost.
+            // A value may contain a Compose variable like `${PASSWORD}`, which a user can override
+            // by hand. A secret's `composition` says where its variables occur. Do not roll back to
+            // a secret that does not record the overridden variable.
             if is_rollback && self.would_lose_override(project, stored, secret) {
                 changes.not_rolled_back.push(name.clone());
                 continue;
@@ -77,7 +77,6 @@ impl State {
                 }
                 continue;
             }
-            // `composition` says where Compose variables occur in the value.
             let is_unchanged = has_same_value
                 && stored.stack() == Some(&secret.stack)
                 && stored.composition.as_deref() == secret.composition.as_ref();
@@ -132,7 +131,7 @@ impl State {
     /// Stores a version's secrets, and replaces the tasks that use changed values. Call it after
     /// the version's service specs have been stored, so that a service which changes anyway is not
     /// replaced twice.
-    pub(super) fn set_stack_secrets(&mut self, project: &ProjectName, changes: SecretChanges) {
+    pub(super) fn set_compose_secrets(&mut self, project: &ProjectName, changes: SecretChanges) {
         let mut changed = BTreeSet::new();
         for (name, secret) in changes.set {
             if self.changes_secret(project, &name, &secret) {
@@ -149,8 +148,7 @@ impl State {
             };
             self.store_secret(SecretName::new(project.clone(), &name), record);
         }
-        // Replace the tasks. Services that name an affected service in `restart.with` restart too.
-        // The last argument allows that even while such a service is initializing a new volume.
+        // This also restarts the services that are configured to restart with an affected one.
         self.replace_tasks_using_secrets(project, &changed, InitializingDependents::Restart);
 
         // Remember each stack's volumes, so that its secrets are kept as long as they have data.

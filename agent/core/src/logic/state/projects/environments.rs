@@ -164,15 +164,14 @@ impl State {
         version: &ModuleSet,
         services: &BTreeMap<String, ServiceSpec>,
     ) -> Result<(), String> {
-        // `separation` knows which environment holds each claim, and which claims may be shared.
-        let separation = self.claim_rules(project, version, services);
+        let rules = self.claim_rules(project, version, services);
         let claims: BTreeSet<Claim> =
             services.values().flat_map(|spec| Claim::all_for_service(project, spec)).collect();
         let mut refused = Vec::new();
-        for claim in claims.iter().filter(|claim| !separation.may_share(claim)) {
-            if let Some(holder) = separation.holder(claim) {
+        for claim in claims.iter().filter(|claim| !rules.may_share(claim)) {
+            if let Some(holder) = rules.holder(claim) {
                 refused.push((claim, holder));
-            } else if let Some(production) = &separation.production
+            } else if let Some(production) = &rules.production
                 && self.will_production_claim(production, project, version, claim)
             {
                 // Production is not deployed yet, but will need the same host, path or volume.
@@ -187,9 +186,7 @@ impl State {
         // file". There is room for only one piece of advice, so it fits the conflict that is listed
         // last.
         let means = match last_claim {
-            Claim::Host(_) if separation.is_from_git => {
-                "`public` in its cluster.deploy(), a variable"
-            }
+            Claim::Host(_) if rules.is_from_git => "`public` in its cluster.deploy(), a variable",
             _ => "a variable",
         };
         Err(format!(
@@ -197,7 +194,7 @@ impl State {
              `cluster.project` in cluster.js; {}",
             project_in_message(project),
             conflicts.collect::<Vec<_>>().join(" and "),
-            separation.how_to_share(refused.iter().map(|(claim, _)| claim.name())),
+            rules.how_to_share(refused.iter().map(|(claim, _)| claim.name())),
         ))
     }
 

@@ -22,7 +22,7 @@ impl State {
     pub(crate) fn plan_base(&self, project: &ProjectName) -> u64 {
         // Hash the version numbers, the Compose variables, the declared entries of the key-value
         // store (`keys`), and the options for backups and builds.
-        let version = self.script_of(project).and_then(|script| {
+        let configuration = self.script_of(project).and_then(|script| {
             let current = script.current()?;
             let options = (&script.keys, &script.backups, &script.builds);
             Some((current.number, script.deployed_number, &current.variables, options))
@@ -42,8 +42,7 @@ impl State {
             services.push((&service.name, service.spec(), manual_replicas, is_stopped));
         }
 
-        // An apply can only affect the secrets that come from a Compose file, and those that a user
-        // has set in place of a Compose variable. `override_set_ms` marks the latter.
+        // An apply can affect only two kinds of secrets.
         let mut secrets = Vec::new();
         for (key, secret) in self.secrets.iter().flatten() {
             let is_from_compose = secret.stack().is_some();
@@ -53,7 +52,7 @@ impl State {
                 secrets.push((&key.name, &secret.sealed));
             }
         }
-        fingerprint_of(&(version, services, secrets))
+        fingerprint_of(&(configuration, services, secrets))
     }
 
     /// Records that a hook has scaled the service. That counts as autoscaling, so it does not

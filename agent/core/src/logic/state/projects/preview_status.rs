@@ -14,15 +14,15 @@ use disco_model::{
 };
 
 impl State {
-    /// Describes the project for the status if it is the preview of a git branch. A preview without
-    /// a record of deploys counts as parked: it has made way for a newer branch, and keeps only its
-    /// data.
+    /// Describes the project for the status, if it is the preview of a git branch.
     pub(crate) fn preview_view(&self, project: &ProjectName) -> Option<PreviewView> {
-        let mark = self.preview_info(project)?;
+        let preview = self.preview_info(project)?;
         let state = match self.record_of_deploy(project) {
+            // The preview has made way for a newer branch, and keeps only its data.
             None => "parked",
             Some(record) if record.git_error.is_some() => "failed",
             Some(record) if record.has_work() => "deploying",
+            // A failed deploy is shown only while no other deploy is pending.
             Some(record) if record.failed.is_some() => "failed",
             _ if self.public_services_of(project).next().is_some()
                 && !self.has_awake_public_service(project) =>
@@ -31,7 +31,7 @@ impl State {
             }
             _ => "running",
         };
-        Some(PreviewView { parent: mark.parent.clone(), branch: mark.branch.clone(), state })
+        Some(PreviewView { parent: preview.parent.clone(), branch: preview.branch.clone(), state })
     }
 
     /// Whether the preview is being deployed, is pinned, or has a public service that is awake.

@@ -228,9 +228,12 @@ impl State {
     ) -> Option<ServiceSpec> {
         let (parent_service, _) = self.deploy_service_of(&preview.parent)?;
         // While git is not polled, a branch may have commits that we have not seen, so it must not
-        // expire. At the time 0, no branch has expired.
-        let now_ms = if self.is_polling(parent_service) { now_ms } else { 0 };
-        if !wanted_branches(parent_service, now_ms).any(|(name, _)| *name == preview.branch) {
+        // expire.
+        const BEFORE_ANY_EXPIRY_MS: u64 = 0;
+        let as_of_ms = if self.is_polling(parent_service) { now_ms } else { BEFORE_ANY_EXPIRY_MS };
+        let is_wanted =
+            wanted_branches(parent_service, as_of_ms).any(|(name, _)| *name == preview.branch);
+        if !is_wanted {
             return None;
         }
         deploy_spec(parent_service.spec(), project, preview)
@@ -581,8 +584,9 @@ impl State {
         project: &ProjectName,
         declaration: &Declaration,
     ) -> Vec<String> {
-        // Only the cluster's first project can call `cluster.deploy()`, which configures previews.
-        if !project.is_first() {
+        // All previews are configured in the script of the cluster's default project.
+        let is_default_project = project.is_first();
+        if !is_default_project {
             return Vec::new();
         }
         self.previews()

@@ -76,8 +76,8 @@ impl State {
         version: ProjectVersion,
         declared: &Declaration,
     ) -> Option<()> {
-        // `applied` is the id of the last applied version. Overwrite it with an impossible id, so
-        // that `declare` treats `version_id` as new.
+        // The caller reuses the id of the current version, which may count as applied already.
+        // Overwrite the last applied id, so that `declare` sees a new version.
         self.script_mut(project)?.applied = u64::MAX;
         // A version's id is the Raft log index at which it is stored.
         let log_index = version_id;

@@ -49,8 +49,8 @@ impl State {
                 effect.is_applied_again = true;
             }
         } else {
-            // The old specs of these services are about to be replaced. If one of them has failed,
-            // mark its versions as failed now, while that can still be seen.
+            // Replacing a service's spec erases the evidence that the old spec has failed. So first
+            // mark the project versions that contain a failed spec.
             for name in effect.changed.keys() {
                 self.mark_versions_failed_for(name);
             }
@@ -106,9 +106,8 @@ impl State {
             Some(previous) => {
                 previous.services == fingerprints && previous.rest == options_fingerprint
             }
-            // There are no fingerprints to compare, so check that no service changes. This works
-            // only at a version's first deploy. Later, the services have its specs already, so
-            // nothing changes anyway.
+            // Without fingerprints, go by the changed services. A repeated deploy changes none in
+            // any case, so only a version's first deploy counts.
             None => changed.is_empty() && version.was_deployed.is_none(),
         };
         VersionEffect {
@@ -116,7 +115,7 @@ impl State {
             services: fingerprints,
             // The hash of everything except the services.
             rest: options_fingerprint,
-            // Such a deploy has merely started the selected services.
+            // A partial deploy with nothing new merely starts the selected services.
             only_starts: is_partial && declares_nothing_new,
             // This is set later if a user applies the same version a second time.
             is_applied_again: false,
@@ -252,10 +251,10 @@ impl State {
 
         let failed_numbers: Vec<_> = if adds_service(script, oldest, name) {
             // The service is new, and has never worked. Mark only the version that added it,
-            // because later versions may have updated other services successfully. If instead an
-            // update has broken an existing service, every version with the broken spec is marked.
+            // because later versions may have updated other services successfully.
             vec![oldest.number]
         } else {
+            // An update has broken the service. Mark every version with the broken spec.
             same_spec_versions.iter().map(|version| version.number).collect()
         };
 
@@ -299,8 +298,8 @@ impl State {
         Some(format!("service {}: it was never ready", project.short_name(&service.name)))
     }
 
-    /// Whether an earlier version has broken `service`, and `version` declares the same broken spec
-    /// again. `fingerprint` is the hash of the service's spec in `version`.
+    /// Given a failing `service`, returns whether `version` has kept the failing spec from an
+    /// earlier version. `fingerprint` is the hash of the service's spec in `version`.
     ///
     /// For example, version 2 gives a database a broken image, and version 3 changes only other
     /// services. Version 3 then counts as failed too.
@@ -317,11 +316,11 @@ impl State {
             return false;
         }
         let Some(effect) = &version.effect else { return false };
-        if effect.changed.contains_key(&service.name) {
+        let is_changed_by_version = effect.changed.contains_key(&service.name);
+        if is_changed_by_version {
             return false;
         }
-        // The service must still have that spec. Hash it with the current secrets, without any
-        // changes.
+        // The service must still have that spec.
         let project = ProjectName::from_full_name(&service.name);
         self.service_fingerprint(&project, service.spec(), &SecretChanges::default()) == fingerprint
     }
@@ -390,9 +389,8 @@ impl State {
         project: &ProjectName,
         target: Option<u32>,
     ) -> Option<PriorServices> {
-        // `NAMED_CHANGES` is the release that added limited rollbacks. The whole cluster must run
-        // it.
-        if !self.allows(kinds::NAMED_CHANGES) {
+        let supports_partial_rollbacks = self.allows(kinds::NAMED_CHANGES);
+        if !supports_partial_rollbacks {
             return None;
         }
         let script = self.script_of(project)?;
@@ -543,8 +541,8 @@ pub(in crate::logic::state) fn last_working_version<'a>(
     newest_first.find(|older| older.failure.is_none() && differs(older, newest))
 }
 
-/// Returns the services that the applies since the version number `target` have selected, as in
-/// `disco up web`, or have changed.
+/// Returns the services that a rollback to the version number `target` must cover. These are the
+/// services that a later apply has changed, or has selected as in `disco up web`.
 ///
 /// Returns `None` if a rollback to `target` must cover all services. That is so if one of these
 /// applies deployed the whole project, or if it is not known what they changed.
@@ -563,7 +561,7 @@ fn services_of_reverted_applies(
         names.extend(selected_services.iter().map(|name| project.full_name(name)));
         names.extend(version.effect.as_ref()?.changed.keys().cloned());
     }
-    // No apply is reverted, so `target` is the deployed version. Such a rollback serves to undo
+    // If there is no later apply, `target` is the deployed version. Such a rollback serves to undo
     // manual changes, which any service may have.
     if names.is_empty() {
         return None;

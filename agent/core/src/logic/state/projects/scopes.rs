@@ -1,9 +1,7 @@
 //! Completes a deploy with what only the cluster knows, such as the resources of other projects.
 //!
-//! Each deploy stores a *version* (a `ModuleSet`). Its *scope* says which services the deploy
-//! selects, as in `disco up web`, and which networks and volumes the Compose file calls `external`.
-//! One application may run as several projects, such as production and staging. `ClaimRules` keeps
-//! these environments from using each other's volumes and host names.
+//! Each deploy stores a *version* of its project (a `ModuleSet`). The version's *scope* holds the
+//! deploy's options, such as the selected services and the `external` networks and volumes.
 
 use super::environments::{ClaimRules, project_in_message};
 use crate::logic::{kinds, state::State};
@@ -158,7 +156,8 @@ impl State {
             .iter()
             .filter_map(|name| Some((name.clone(), declaration.services.get(name)?.clone())))
             .collect();
-        // Only a secret from a Compose file has a `stack`. Other secrets are not saved.
+        // Copy a secret with its encrypted value. One that is not from a Compose file has no
+        // `stack`, and is left out.
         let compose_secret = |name: &str| {
             let stored = self.secret(project, name)?;
             Some((
@@ -340,16 +339,16 @@ impl State {
         volume: &str,
         environment_rules: &ClaimRules,
     ) -> Vec<&str> {
-        // `substitutes_empty_volume` is true for a volume that another environment of the same
-        // application holds, like `shop/data` in the example.
+        // Separate the volumes of this app's other environments, like `shop/data`, from the rest.
         let is_of_same_app = |name: &&str| environment_rules.substitutes_empty_volume(name);
         let (mut of_same_app, mut of_other_apps): (Vec<_>, Vec<_>) =
             self.volumes_with_same_docker_name(volume).into_iter().partition(is_of_same_app);
         // A volume of the same app counts only if a user has explicitly shared it, or if the
         // project uses it already.
         of_same_app.retain(|name| environment_rules.may_share(&Claim::Volume((*name).into())));
-        // If the project has a volume of this name itself, it does not use those of other apps.
-        if self.volume(volume).is_some() {
+        // `volume` is a full name, like `shop-test/data`.
+        let has_own_volume = self.volume(volume).is_some();
+        if has_own_volume {
             of_other_apps.clear();
         }
         if of_same_app.is_empty() { of_other_apps } else { of_same_app }
@@ -388,16 +387,15 @@ impl State {
         declaration: &Declaration,
     ) -> Vec<String> {
         let scope = version.scope();
-        // A version has the permissions of the client that deployed it, such as a CI job. Without
-        // the permission `projects`, nothing is shared, so warn about every external network and
-        // volume.
+        // A version has the permissions of the client that deployed it, or `None` if they are
+        // unlimited. Without the permission `projects`, nothing is shared.
         let may_share = version.permissions.is_none_or(|granted| granted.has(Permission::Projects));
         if !may_share {
-            let lacks_permission = |name| {
+            let permission_warning = |name| {
                 Permission::Projects
                     .missing(&format!("the external `{name}` is not shared with other projects"))
             };
-            return scope.networks.iter().chain(&scope.volumes).map(lacks_permission).collect();
+            return scope.networks.iter().chain(&scope.volumes).map(permission_warning).collect();
         }
         // Otherwise, warn if another project keeps a network of the same name private. Also warn if
         // a volume will start empty although another project has one of that name, as when staging
@@ -452,9 +450,7 @@ impl State {
         let candidates = self.external_volume_candidates(&own_name, environment_rules);
         let reason = match candidates.len() {
             0 => {
-                // There is no usable volume. Warn only if one was ruled out: for example,
-                // `shop-test/data` has the namesake `shop/data`, and `holder` says that production
-                // is using it.
+                // Warn only if a volume of this name exists, but another environment holds it.
                 let other_volume = *self.volumes_with_same_docker_name(&own_name).first()?;
                 let other_environment =
                     environment_rules.holder(&Claim::Volume(other_volume.into()))?;

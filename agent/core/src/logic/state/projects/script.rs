@@ -306,7 +306,7 @@ impl State {
         self.start_deployed_services(project, skipped, cause);
         // Let updates that wait for a volume's backup continue, if it is done or will not come.
         self.check_update_backups();
-        self.set_stack_secrets(project, secrets);
+        self.set_compose_secrets(project, secrets);
 
         // `disco restart` marks the containers so that they keep their files. Storing a changed
         // secret may just have cleared that mark, so set it again. Older releases lack this step.
@@ -454,8 +454,8 @@ impl State {
             self.check_service(project, name, spec)?;
         }
         self.check_replica_limit(project, declaration)?;
-        // A bug in earlier releases gave some databases a wrong password. Do not lock their clients
-        // out by silently switching to the right one.
+        // A bug in earlier releases set up some databases with a wrong password. Refuse a deploy
+        // that would give their clients the intended password, and so lock them out.
         self.check_keeps_passwords(project, declaration, version)?;
 
         // Temporary projects that preview a git branch have reserved names and fewer rights.
@@ -564,14 +564,12 @@ impl State {
         if is_new_commit {
             self.check_keeps_volumes(project, declaration)?;
         }
-        // The field `version` is the id that a version gets when it is stored. In a dry run, it is
-        // 0.
-        let is_dry_run = version.version == 0;
+        // A version gets its id when it is stored, which a dry run does not do.
+        let version_id = version.version;
+        let is_dry_run = version_id == 0;
         // Whether a mount like `./data` becomes a volume depends on what is at that path on the
-        // user's machine. The client learns from a dry run which paths it must report on
-        // (`missing_files`). Until it has done so, the volumes are unknown.
-        let has_undescribed_paths = || !declaration.missing_files().is_empty();
-        let are_volumes_unknown = is_dry_run && has_undescribed_paths();
+        // user's machine. In a dry run, the client may not have sent that information yet.
+        let are_volumes_unknown = is_dry_run && !declaration.missing_files().is_empty();
         // Services that share a volume must be able to run on one node.
         if self.allows(kinds::LOCAL_VOLUMES) && !are_volumes_unknown {
             self.check_volumes_are_colocated(project, declaration)?;

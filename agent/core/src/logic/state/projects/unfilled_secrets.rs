@@ -47,11 +47,10 @@ impl State {
         let Some(deployed) = self.script_of(project).and_then(|script| script.deployed()) else {
             return Ok(());
         };
-        // `kind` is the number of the Disco release that stored this version, and `PLAIN_VALUES` is
-        // the first with the fix. An older version still produces `[object Object]`, so no password
-        // changes.
-        let has_bug_fix = version.kind >= Some(kinds::PLAIN_VALUES);
-        if !has_bug_fix {
+        // Files that were stored before the bug was fixed still produce `[object Object]`, so no
+        // password changes.
+        let was_stored_after_fix = version.kind >= Some(kinds::PLAIN_VALUES);
+        if !was_stored_after_fix {
             return Ok(());
         }
         let is_script_edited = !scripts(deployed).eq(scripts(version));
@@ -59,8 +58,7 @@ impl State {
             return Ok(());
         }
         for service in self.services.values().filter(|service| project.owns(&service.name)) {
-            // Find the option, like `env.DATABASE_URL`, and the line of its value with `[object
-            // Object]`.
+            // For example: `env.DATABASE_URL`, and `postgres://app:[object Object]@db`.
             let Some((option, unfilled_line)) = unfilled_option(service.spec()) else { continue };
             let may_get_real_secret = match declaration.services.get(&service.name) {
                 Some(new_spec) => may_fill_in_secret(new_spec, &option),

@@ -143,11 +143,11 @@ impl State {
             let project = &containing_secret.project;
             // Normally, a secret overrides the variable of the same name in the same project.
             let has_same_name = *project == secret.project && variable.name == secret.name;
-            // A call of `cluster.deploy()` can also pass a secret of any name to the project that
-            // it deploys from git. The variable then records that name in `deploy_secret`. Such
-            // secrets are always stored in the cluster's default project (`is_first`).
+            // A project that is deployed from git can also get a variable from a secret of the
+            // cluster's default project. `deploy_secret` names that secret.
+            let is_in_default_project = secret.project.is_first();
             let is_passed_by_deploy =
-                secret.project.is_first() && variable.deploy_secret.as_ref() == Some(&secret.name);
+                is_in_default_project && variable.deploy_secret.as_ref() == Some(&secret.name);
             if !has_same_name && !is_passed_by_deploy {
                 continue;
             }
@@ -205,7 +205,7 @@ impl State {
         // The manifest lists the variables that the Compose files have read.
         let manifest = match running_version {
             Some(version) => version.variables.clone(),
-            // The project was removed. Its manifest is kept as long as it has secrets.
+            // The project may have been removed. Its manifest is then kept while it has secrets.
             None => {
                 self.kept_manifests.as_ref().and_then(|by_project| by_project.get(project).cloned())
             }

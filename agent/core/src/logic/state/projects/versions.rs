@@ -61,11 +61,10 @@ impl State {
         if let Err(refused) = self.check_version(project, &version) {
             return refused;
         }
-        // Refuse a deploy by hand to a preview, a temporary project that runs one git branch. The
-        // error message first names that branch, and then ends with `advice`.
+        // Refuse a deploy by hand to a preview, a temporary project that runs one git branch.
         let is_manual = version.commit.is_none();
-        let advice = "and can only be deployed from that branch: use another name";
-        if is_manual && let Err(reason) = self.check_is_no_preview(project, advice) {
+        let message_ending = "and can only be deployed from that branch: use another name";
+        if is_manual && let Err(reason) = self.check_is_no_preview(project, message_ending) {
             return CommandOutcome::refused("in_use", reason);
         }
         self.ensure_project_exists(project).expect("`check_version` has found room for it");
@@ -90,7 +89,7 @@ impl State {
         self.prune_evaluations();
         if differs_from_current {
             if is_manual {
-                // In a project that is deployed from git, this version stays until the next commit.
+                // If the project is deployed from git, keep this version until the next commit.
                 self.record_manual_apply(project);
             }
             // A script can define a callback `leader()`, which runs after each election. Let it run
@@ -118,6 +117,7 @@ impl State {
         ModuleSet {
             version: index,
             pushed_ms: self.stamp_ms,
+            // Identifies the Disco release that makes this apply.
             kind: self.kind_of_new_versions(),
             files,
             secrets,
@@ -429,12 +429,12 @@ impl State {
 
         // The changes are listed relative to another version. Normally that is the version to which
         // `disco apply --rollback` would go back from this one.
-        let rollback_number = self.number_restored_by_rollback_of(script, version);
-        // If the cluster has automatically rolled back to `version`, the rollback target can be
-        // `version` itself. Then use `version.previous`, the one that ran before its first deploy.
-        let compared_number = match rollback_number {
+        let rollback_target = self.number_restored_by_rollback_of(script, version);
+        let predecessor = version.previous;
+        let compared_number = match rollback_target {
             Some(other) if other != number => Some(other),
-            _ => version.previous,
+            // There is no target or, after an automatic rollback, it is `version` itself.
+            _ => predecessor,
         };
         let [files, images, secrets] =
             match compared_number.and_then(|number| script.with_number(number)) {
@@ -451,8 +451,7 @@ impl State {
             applied_ms: version.pushed_ms,
             status,
             is_current,
-            // What the history calls "previous" is the rollback target, not `version.previous`.
-            previous: rollback_number,
+            previous: rollback_target,
             files,
             images,
             secrets,
@@ -551,9 +550,10 @@ fn add_numbered_version(script: &mut ScriptRecord, mut new: ModuleSet) -> bool {
 
     let highest_number = script.versions.back().and_then(|newest| newest.number).unwrap_or(0);
     new.number = Some(highest_number + 1);
-    // The predecessor is the deployed version or, if there is none, a current one without errors.
-    let working = if script.error.is_empty() { script.current() } else { None };
-    new.previous = script.deployed_number.or(working.and_then(|current| current.number));
+    // Link `new` to the deployed version. If there is none, fall back to the current version.
+    let error_free_current = if script.error.is_empty() { script.current() } else { None };
+    let fallback_number = error_free_current.and_then(|current| current.number);
+    new.previous = script.deployed_number.or(fallback_number);
 
     let needed = versions_needed_for_rollback(script, &new);
     script.versions.push_back(new);

@@ -154,7 +154,7 @@ impl State {
             changed_ms: self.stamp_ms,
             ..SecretRecord::default()
         };
-        // All managers must store the same record, so this field is set only once the whole cluster
+        // All managers must store the same record, so `set_by` stays unset until the whole cluster
         // is upgraded to a release that knows it.
         if self.allows(kinds::VERSIONS) {
             record.set_by = Some(SecretOrigin::User);
@@ -233,16 +233,17 @@ impl State {
 
         // Earlier releases also limit the number of secrets and the size of each. All managers must
         // agree, so these limits apply until the whole cluster is upgraded.
-        if !self.allows(kinds::CAPACITY) {
-            let secret_bytes_max = self.capacity().secret_bytes;
+        let has_legacy_limits = !self.allows(kinds::CAPACITY);
+        if has_legacy_limits {
+            let value_bytes_max = self.capacity().secret_bytes;
             let total_bytes_max = self.capacity().secrets_bytes;
             let has_oversized_value = values
                 .values()
-                .any(|value| value.len() > secret_bytes_max + ENCRYPTION_OVERHEAD_BYTES);
+                .any(|value| value.len() > value_bytes_max + ENCRYPTION_OVERHEAD_BYTES);
             if has_oversized_value || bytes > total_bytes_max || count > LEGACY_SECRETS_MAX {
                 let reason = format!(
                     "a cluster keeps at most {LEGACY_SECRETS_MAX} secrets of {total_bytes_max} \
-                     bytes together, and each has at most {secret_bytes_max}"
+                     bytes together, and each has at most {value_bytes_max}"
                 );
                 return Err(CommandOutcome::refused("limit", reason));
             }

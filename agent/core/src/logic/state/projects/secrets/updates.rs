@@ -48,12 +48,12 @@ fn gets_new_values(service: &ServiceRecord, old_version: u64, changed: &BTreeSet
         && service.spec().secrets().any(|used| changed.contains(used))
 }
 
-/// Returns a note (`UpdateOrigin`) that tells the cluster to restore the previous values of
-/// `secrets` if a service's update fails. `None` means that nothing is to be restored.
+/// Returns the recorded cause of a service's update, which says which `secrets` to restore if the
+/// update fails. `None` means that nothing is to be restored.
 ///
-/// `are_own_secrets` says that the secrets are stored in the service's own project. Otherwise the
-/// service's project is deployed from git, and inherits them from the project that configures that
-/// deploy. `is_preview` says that the service's project is a temporary copy for one git branch.
+/// `are_own_secrets` says that the secrets are stored in the service's own project. Otherwise they
+/// come from the *deploying project*, whose script deploys the service's project from git.
+/// `is_preview` says that the service's project is a temporary copy for one git branch.
 fn origin_of_secret_update(
     secrets: BTreeSet<String>,
     are_own_secrets: bool,
@@ -63,8 +63,8 @@ fn origin_of_secret_update(
     if are_own_secrets {
         Some(UpdateOrigin::Secrets(secrets))
     } else if is_preview {
-        // The update may fail only because the branch is broken. That must not restore the other
-        // project's old secret, which the user may have replaced because it had leaked.
+        // A broken branch can make the update fail. That must not restore the deploying project's
+        // old secret, which the user may have replaced because it had leaked.
         None
     } else {
         // This variant tells the rollback to look for the secrets in the deploying project.
@@ -191,8 +191,7 @@ impl State {
             .services_of(project)
             .map(|service| ServiceBeforeChange::new(service, owner))
             .collect();
-        // The last argument lets dependent services restart too, even while they initialize a new
-        // volume.
+        // This also restarts the services that are configured to restart with an affected one.
         self.replace_tasks_using_secrets(project, changed, InitializingDependents::Restart);
 
         // Automatic rollbacks are off until the whole cluster runs a release that has them.

@@ -29,21 +29,20 @@ impl State {
         let mut users: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
 
         let mut cache_by_project = BTreeMap::new();
-        // In the example, `containing` is the secret with the URL, and `using_project` is the
-        // project that stores it. `overriding` is `PASSWORD`, and counts only if `project` stores
-        // it.
-        for (containing, variable) in self.variable_uses() {
-            let using_project = &containing.project;
+        // A value with variables, like the URL above, is itself stored as a secret: the template.
+        for (template, variable) in self.variable_uses() {
+            let using_project = &template.project;
             let Some((overriding, record)) = self.override_of(using_project, variable) else {
                 continue;
             };
-            if overriding.project != *project || !is_relevant(variable, record) {
+            let is_own_secret = overriding.project == *project;
+            if !is_own_secret || !is_relevant(variable, record) {
                 continue;
             }
             let services_by_secret = cache_by_project
                 .entry(using_project)
                 .or_insert_with(|| self.users_of_secrets(using_project));
-            let Some(services) = services_by_secret.get(containing.name.as_str()) else { continue };
+            let Some(services) = services_by_secret.get(template.name.as_str()) else { continue };
             for service in services {
                 // A service of another project keeps its prefix, like `shop/web`. One of `project`
                 // is just `web`.
