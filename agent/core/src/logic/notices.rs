@@ -135,19 +135,20 @@ impl Notices {
         posted: Option<&PostedProblems>,
         now: u64,
     ) -> Option<(u32, Notice)> {
-        // Wait until the previous post has been answered (`post`), and the replicated state has
-        // stored which problems it reported (`unrecorded`).
-        let is_previous_post_unfinished = self.post.is_some() || self.unrecorded.is_some();
-        if is_previous_post_unfinished || now < self.not_before {
+        // The previous post must first be answered, and then recorded in the replicated state.
+        let awaits_answer = self.post.is_some();
+        let awaits_recording = self.unrecorded.is_some();
+        if awaits_answer || awaits_recording || now < self.not_before {
             return None;
         }
 
-        let mut posted_afterwards = posted.cloned().unwrap_or_default();
-        let ended = self.remove_ended_problems(&mut posted_afterwards);
-        let mut begun = self.new_lasting_problems(&posted_afterwards);
+        // The problems that the receiver will consider open once it has this notice.
+        let mut open_problems = posted.cloned().unwrap_or_default();
+        let ended = self.remove_ended_problems(&mut open_problems);
+        let mut begun = self.new_lasting_problems(&open_problems);
 
         // The state records only so many problems. The notice merely counts the rest.
-        let capacity = NOTICED_MAX.saturating_sub(posted_afterwards.len());
+        let capacity = NOTICED_MAX.saturating_sub(open_problems.len());
         let more = begun.len().saturating_sub(capacity);
         begun.truncate(capacity);
 
@@ -160,10 +161,10 @@ impl Notices {
         }
 
         for problem in &begun {
-            posted_afterwards.insert(problem.about.clone(), problem.text.clone());
+            open_problems.insert(problem.about.clone(), problem.text.clone());
         }
         self.number += 1;
-        self.post = Some(Post { since: now, posted_on_success: posted_afterwards });
+        self.post = Some(Post { since: now, posted_on_success: open_problems });
         let notice =
             Notice { url: url.into(), cluster: cluster.into(), is_first, begun, ended, more };
         Some((self.number, notice))

@@ -299,7 +299,7 @@ impl Replica {
                 .with_plan_input(|input| volumes(input.state, Some(input)))
                 .unwrap_or_else(|| volumes(&self.state, None)),
             trashed_volumes: self.state.trashed_volumes().cloned().collect(),
-            orphaned_backups: left_copies(&self.state),
+            orphaned_backups: orphaned_backups(&self.state),
             volume_sizes: self.state.volume_sizes(),
             disks: self
                 .state
@@ -508,7 +508,7 @@ fn standby_status(state: &State, volume: &VolumeRecord) -> Option<(NodeId, bool)
 }
 
 /// Returns the backups that deleted volumes have left behind, grouped by the volume's name.
-fn left_copies(state: &State) -> Vec<OrphanedBackups> {
+fn orphaned_backups(state: &State) -> Vec<OrphanedBackups> {
     let mut by_volume = std::collections::BTreeMap::new();
     for (number, repository) in state.orphaned_repositories() {
         let name = repository.volume_name();

@@ -530,10 +530,10 @@ impl TaskSupervisor {
     pub fn task_reports(&self) -> Vec<TaskReport> {
         let mut reports = Vec::with_capacity(self.tasks.len());
         for task in self.tasks.values() {
-            // A failed cron run with a pending retry would be reported as starting. But the leader
-            // may have cancelled the retry, which outdated orders do not show. So report nothing
-            // yet.
-            if !self.are_orders_trusted && task.attempts.is_retry_pending() {
+            // Do not report the retry of a cron run as starting until current orders confirm it.
+            let retry_may_be_cancelled =
+                !self.are_orders_trusted && task.attempts.is_retry_pending();
+            if retry_may_be_cancelled {
                 continue;
             }
             let mut report = task.report();

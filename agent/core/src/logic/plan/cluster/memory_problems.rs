@@ -42,8 +42,8 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
         if memory.is_full() && node_memory_problem(input, node, memory).is_none() {
             let available = rounded(memory.machine.available);
             let mut note = format!("node {name} has little memory left ({available})");
-            let no_kills = &[];
-            let largest = largest_tasks(input, node, no_kills);
+            // List the tasks by their current size, without regard to earlier kills.
+            let largest = largest_tasks(input, node, &[]);
             if !largest.is_empty() {
                 note += &format!("; its largest tasks are {}", largest.join(", "));
             }

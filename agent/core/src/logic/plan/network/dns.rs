@@ -80,9 +80,9 @@ fn next_step(input: &PlanInput, desired: &DesiredRecords) -> Option<Decision> {
         .partition(|name| dns.is_up_to_date(name, desired.addresses_for(name), now));
     let is_obsolete = |name: &str| !desired.names.contains(name);
 
-    // A name that is no longer desired is removed in two steps: its records are deleted, and then
-    // it is dropped from the list (`is_set: false`). This is the second step.
-    if let Some(name) = up_to_date.into_iter().find(|name| is_obsolete(name)) {
+    // An obsolete name is up to date once its records are deleted. Then drop it from the list.
+    let deleted_name = up_to_date.into_iter().find(|name| is_obsolete(name));
+    if let Some(name) = deleted_name {
         return Some(Decision::Propose(Command::DnsName { name: name.to_owned(), is_set: false }));
     }
 
@@ -96,7 +96,7 @@ fn next_step(input: &PlanInput, desired: &DesiredRecords) -> Option<Decision> {
         .min_by_key(|name| dns.next_attempt_at(name))?;
 
     // Add the name to the list before creating its records, so that a later leader can delete them.
-    // The list omits a name that the user's function `seeds.publish` handles.
+    // The exception is a name that the user's own function (`seeds.publish`) publishes.
     if !listed_names.contains(name) && !state.is_published_by_function(name) {
         return Some(Decision::Propose(Command::DnsName { name: name.to_owned(), is_set: true }));
     }

@@ -677,14 +677,13 @@ impl LeaderObservations {
     fn watch_rollouts(&mut self, state: &State, now: u64) {
         self.rolling.retain(|name, timer| version_in_rollout(state, name) == Some(timer.version));
 
-        // The two flags `is_any_service_down_for_update` and `has_backups_or_migrations` are only
-        // an optimization. If they are false, as usual, the expensive checks in the loop are
-        // skipped.
+        // Check once for the whole cluster whether any update could be waiting. Usually none is,
+        // and the loop below can skip its expensive checks of each service.
         let is_any_service_down_for_update = state.services.values().any(|service| {
             service.rollout == Rollout::InProgress && state.is_down_for_update(service)
         });
         let is_any_backup_awaited = !state.awaited_volumes().is_empty();
-        // `migrated_by` returns a service only for the temporary job that runs its migration.
+        // A service's database migration runs as a temporary job, which is a service of its own.
         let is_migration_job = |name: &String| migrated_by(name).is_some();
         let has_backups_or_migrations =
             is_any_backup_awaited || state.services.keys().any(is_migration_job);

@@ -548,11 +548,10 @@ impl<'a> DataNotes<'a> {
 
         // Earlier releases did not look up an image's `VOLUME` paths. So a service that one of them
         // deployed may have data in its container at unknown paths. Warn without naming a path.
-        // Before the cluster's upgrade has finished, the paths are unknown for every service, so
-        // this warning is not given.
         let are_image_volumes_unknown = container.image_volumes.is_none();
-        let is_cluster_upgraded = || self.state.allows(kinds::LOCAL_VOLUMES);
-        if are_image_volumes_unknown && is_cluster_upgraded() {
+        // A cluster that is not yet upgraded records no such paths, so every service would warn.
+        let records_image_volumes = || self.state.allows(kinds::LOCAL_VOLUMES);
+        if are_image_volumes_unknown && records_image_volumes() {
             return Some("a VOLUME of its image".into());
         }
         if paths.is_empty() { None } else { Some(paths.join(" and ")) }

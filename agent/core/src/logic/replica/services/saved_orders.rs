@@ -108,8 +108,7 @@ impl SavedOrders {
         let file = match self.failure.take().map(|earlier| earlier.file) {
             // The file is gone, so earlier failures no longer matter.
             _ if is_file_deleted => FileAfterFailure::Deleted,
-            // This is the first failure, or the first after which a file could not be deleted. So
-            // from now on, assume that an outdated file is on disk.
+            // The file could not be deleted, so assume that it is outdated from now on.
             None | Some(FileAfterFailure::Deleted) => {
                 FileAfterFailure::Outdated { tasks: changed, since: now }
             }
@@ -117,7 +116,7 @@ impl SavedOrders {
             Some(FileAfterFailure::Outdated { tasks, since }) if now < since + OUTDATED_MS_MAX => {
                 FileAfterFailure::Outdated { tasks: &tasks | &changed, since }
             }
-            // It has been outdated for too long, so the disk counts as failed.
+            // It has been outdated for too long, or the disk already counted as unwritable.
             Some(_) => FileAfterFailure::Unwritable,
         };
         self.last_attempted = attempted_tasks;

@@ -489,10 +489,10 @@ fn volumes_starting_empty<'a>(
 ) -> Vec<&'a str> {
     let mut prefilled: Vec<&str> = Vec::new();
     // If the update mounts a new volume at `/data`, it copies the running container's `/data` into
-    // that volume. `mounts` are the new mounts at such paths. But if `/data` was in another volume
-    // before, nothing is copied.
-    if let Some((_running_task, mounts)) = state.task_with_files_for_volumes(service, spec) {
-        for mount in mounts {
+    // that volume. But if `/data` was in another volume before, nothing is copied.
+    if let Some((_running_task, mounts_to_fill)) = state.task_with_files_for_volumes(service, spec)
+    {
+        for mount in mounts_to_fill {
             if !replaces_other_volume(state, service, spec, mount) {
                 prefilled.extend(mount.source.volume());
             }

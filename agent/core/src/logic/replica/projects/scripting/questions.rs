@@ -408,9 +408,10 @@ impl Replica {
         secrets: &SecretChanges,
         missing_files: &[RequiredUpload],
     ) -> Option<String> {
-        // `kind()` is the feature level that the declaration's options need. Levels from `COMPOSE`
-        // on are available only once the cluster has finished upgrading to a release that has them.
-        if declared.kind() >= kinds::COMPOSE && !self.state.allows(declared.kind()) {
+        // Options from the `COMPOSE` version of the log format onwards are available only once the
+        // cluster has finished upgrading to a release that has them.
+        let needed_log_version = declared.kind();
+        if needed_log_version >= kinds::COMPOSE && !self.state.allows(needed_log_version) {
             return Some(TOO_EARLY.into());
         }
         if let Err(error) = self.check_like_apply(question, modules, declared, secrets) {
@@ -418,9 +419,9 @@ impl Replica {
         }
         // A rollback uploads nothing, so it fails if the stored version lacks local files.
         if question.is_rollback
-            && let Some(files) = missing_files.first()
+            && let Some(upload) = missing_files.first()
         {
-            return Some(format!("this version lacks the files of {}", files.path));
+            return Some(format!("this version lacks the files of {}", upload.path));
         }
         None
     }
@@ -613,9 +614,9 @@ fn missing_files(
 ) -> Vec<RequiredUpload> {
     let written_paths = local_files::written(declared.services.values());
     // Nested mounts share one volume: `./data/db` is stored in the volume of `./data`. `roots`
-    // holds these outermost paths. It is `None` until the cluster's upgrade has enabled this.
-    let roots = state
-        .allows(kinds::LOCAL_VOLUMES)
+    // holds these outermost paths, provided that all nodes run a release with such volumes.
+    let supports_local_volumes = state.allows(kinds::LOCAL_VOLUMES);
+    let roots = supports_local_volumes
         .then(|| VolumeRoots::new(declared.services.values(), &state.local_volumes(project)));
     let volume_exists_for =
         |path: &str| state.volume(&project.full_name(&local_files::volume_name(path))).is_some();

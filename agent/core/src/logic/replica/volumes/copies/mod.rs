@@ -287,18 +287,18 @@ fn bucket_access(
     config: &Config,
 ) -> Option<Result<BucketAccess, String>> {
     let repository = state.repository(number)?;
-    // `folder` is the bucket together with the repository's path in it.
-    let folder = repository.folder(state.cluster, number)?;
-    // The name of the cluster secret that holds the bucket's key.
-    let name = folder.secret(&ProjectName::from_full_name(&repository.name));
+    let bucket_path = repository.folder(state.cluster, number)?;
+    let secret_name = bucket_path.secret(&ProjectName::from_full_name(&repository.name));
     // Nodes that authenticate with their AWS IAM role need no key, so they get an empty one.
-    let key = if folder.uses_role() {
+    let key = if bucket_path.uses_role() {
         Some(SecretValue::new(Vec::new()))
     } else {
-        decrypt_secret_by_name(&name, state, config)
+        decrypt_secret_by_name(&secret_name, state, config)
     };
-    // `missing` builds the error message that says that this secret is not set.
-    Some(key.map(|key| BucketAccess { folder, key }).ok_or_else(|| name.missing()))
+    Some(match key {
+        Some(key) => Ok(BucketAccess { folder: bucket_path, key }),
+        None => Err(secret_name.missing()),
+    })
 }
 
 fn with_address(node: NodeId, state: &State) -> Option<(NodeId, String)> {

@@ -253,9 +253,8 @@ fn facts_to_record(
         return None;
     }
     Some(BackupDetails {
-        // Each backup also reads back a share of the repository's older files, to detect damage.
-        // The time of the backup determines which share, so progress is stored as a time. Advance
-        // it only if the node has read its share.
+        // Each backup also reads back some of the repository's older files (packs), to detect
+        // damage. Record the progress of that check only if the node has done its part.
         read_until_ms: if facts.has_verified_packs { new_read_until_ms } else { None },
         is_file: if state.allows(kinds::FILE_BACKUPS) { facts.is_file } else { None },
         // Whether the backup has skipped device files.
@@ -282,17 +281,16 @@ fn standby_outcome_change(
     outcome: BackupOutcome,
 ) -> Option<VolumeChange> {
     let problem = match outcome {
-        // This is the success, which is recorded as an empty problem.
+        // Unpacking has succeeded. An empty text means that there is no problem.
         BackupOutcome::Ready => String::new(),
         BackupOutcome::Busy => return None,
         BackupOutcome::Damaged { reason, .. } => {
             return Some(VolumeChange::Damaged {
                 repository,
-                // A standby is a volume too, and `number` is its volume number.
+                // The standby is unpacked into the volume `number`.
                 volume: Some(number),
                 reason: bounded(&reason, EVENT_TEXT_BYTES_MAX),
-                // Nothing usable was unpacked. Unlike a restore, a standby never settles for the
-                // readable files of a damaged backup.
+                // The volume is unusable. Only a restore salvages files from a damaged backup.
                 is_filled: false,
             });
         }
