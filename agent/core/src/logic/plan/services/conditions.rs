@@ -26,10 +26,11 @@ const AFTER_DEADLINE_MS: u64 = 10_000;
 /// replicas find no node.
 pub fn conditions(input: &PlanInput, unplaced: &UnplacedReplicas) -> BTreeMap<String, Condition> {
     let assessor = Assessor::new(input.state);
-    let refine = |service: &ServiceRecord, initial| {
+    // `Assessor` derives `from_state` from the replicated state, and passes it to this closure.
+    let refine = |service: &ServiceRecord, from_state| {
         let deadline_ms = assessor.deadline_ms(service);
-        let condition = apply_observations(input, service, initial, deadline_ms, unplaced);
-        // A task that is initializing a new volume has rules of its own.
+        let condition = apply_observations(input, service, from_state, deadline_ms, unplaced);
+        // Mark a late or failed import into a new volume, so that clients do not interrupt it.
         first_starts::refine(input, service, deadline_ms, condition)
     };
 

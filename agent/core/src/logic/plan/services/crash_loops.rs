@@ -78,9 +78,9 @@ impl RunHistory {
             _ => self.running_since = None,
         }
 
-        // A task that has finished or is paused counts as up, although it is not running.
-        let is_idle_on_purpose = task.is_up() && self.running_since.is_none();
-        if self.has_been_running_for(self.required_uptime_ms, now) || is_idle_on_purpose {
+        // `required_uptime_ms` is set by a crash. It is 0 while the task has nothing to prove.
+        let is_finished_or_paused = task.is_up() && self.running_since.is_none();
+        if self.has_been_running_for(self.required_uptime_ms, now) || is_finished_or_paused {
             self.consecutive_exits = 0;
             self.required_uptime_ms = 0;
         }
@@ -133,8 +133,8 @@ impl CrashLoops {
     /// Returns the service's `condition`, corrected for crash loops: a crashing service can look
     /// ready between two crashes.
     ///
-    /// A service whose task has crashed after two short runs in a row is in `suspects`, and is
-    /// shown as progressing. Once a task has exited `TRIES` times in a row, the service has failed.
+    /// A service in `suspects` has crashed repeatedly, and is shown as progressing, not ready.
+    /// Once a task has exited `TRIES` times in a row, the service has failed.
     /// Services that are being updated are skipped, because updates have their own failure rules.
     pub(super) fn refine(
         &self,

@@ -45,8 +45,8 @@ pub(super) fn postpones_failure(input: &PlanInput, service: &ServiceRecord) -> b
 
 /// Corrects the `condition` of a service whose task may be importing data into a new volume.
 ///
-/// A failure of such a service gets the reason `FirstStart`, which keeps `disco` from restarting it
-/// and interrupting the import.
+/// A failure of such a service gets the reason `FirstStart`. The `disco` client reads that reason,
+/// and then does not ask for a restart, which would interrupt the import.
 pub(super) fn refine(
     input: &PlanInput,
     service: &ServiceRecord,

@@ -136,16 +136,15 @@ impl Gauge {
             descriptions.push(metric.description);
         }
 
-        // `scale_down_limit` is the fewest tasks that this measurement allows. It is the current
-        // count if this is the first measurement, or if the range has changed or tasks were added
-        // since the last one. The measured period then does not reflect the present setup.
+        // Scale down only on a measurement that reflects the present setup: since the previous
+        // one, the range is unchanged and no tasks were added. Otherwise keep the current count.
         let previous = self.last_range_and_count.replace((range, count));
         let is_comparable =
             previous.is_some_and(|(old_range, old_count)| old_range == range && old_count >= count);
-        let scale_down_limit = if is_comparable { need_with_margin.min(range.max) } else { count };
+        let tasks_to_keep = if is_comparable { need_with_margin.min(range.max) } else { count };
 
-        // `peak` remembers the highest limit within the period `down_after`.
-        self.peak.record(scale_down_limit, now, range.down_after_ms);
+        // The service keeps as many tasks as any measurement within `down_after` has asked for.
+        self.peak.record(tasks_to_keep, now, range.down_after_ms);
 
         // Keep the last two results, because scaling up requires two in a row.
         self.needs = [self.needs[1], need];

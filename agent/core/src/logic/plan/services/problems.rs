@@ -281,10 +281,10 @@ fn unreported_task_error(state: &State, service: &ServiceRecord, up: usize) -> O
 /// if the service is just making normal progress, or if another problem already reports the cause.
 fn not_ready(service: &ServiceRecord, condition: &Condition) -> Option<Problem> {
     let cause = condition.cause()?;
-    let is_problem = match cause.reason {
+    let should_report = match cause.reason {
         // The service's program does not listen on a published port, so clients cannot connect.
         Reason::NotListening => true,
-        // These are problems too, but other code reports them.
+        // Other code reports these, so do not list them twice.
         Reason::UpdateStopped
         | Reason::FirstStart
         | Reason::TooFewNodes
@@ -294,7 +294,7 @@ fn not_ready(service: &ServiceRecord, condition: &Condition) -> Option<Problem> 
         // repeat its schema migration or restart.
         _ => condition.blocking_cause().is_some() || service.is_catching_up(),
     };
-    is_problem.then(|| Problem::ServiceNotReady {
+    should_report.then(|| Problem::ServiceNotReady {
         service: service.name.clone(),
         reason: cause.reason.as_str().into(),
         why: cause.message.clone(),

@@ -22,7 +22,7 @@ const RETRY_AFTER_MS: u64 = 10_000;
 /// service last saw.
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     for service in input.state.services.values() {
-        if is_rerun_due(input, service) || is_restart_due(input, service) {
+        if is_rerun_due(input, service) || should_perform_or_cancel_restart(input, service) {
             decisions.push(Decision::Propose(Command::ServiceRerun(service.name.clone())));
         }
     }
@@ -59,13 +59,12 @@ fn is_rerun_due(input: &PlanInput, service: &ServiceRecord) -> bool {
     is_due && !waits_for_data(state, service)
 }
 
-/// Returns whether the restart that a volume failover has scheduled for `service` should be settled
-/// now, either by performing it or by cancelling it. The caller proposes the same log command in
-/// both cases.
+/// Returns whether to perform or cancel the restart that a volume failover has scheduled for
+/// `service`. The caller proposes the same log command in both cases.
 ///
 /// Suppose that a database has failed over to older data. The app that uses it must restart, but
 /// only once the database is back.
-fn is_restart_due(input: &PlanInput, service: &ServiceRecord) -> bool {
+fn should_perform_or_cancel_restart(input: &PlanInput, service: &ServiceRecord) -> bool {
     let state = input.state;
     let Some(restart) = service.pending_restart() else { return false };
     let must_be_cancelled = !state.may_restart_after_failover(service);

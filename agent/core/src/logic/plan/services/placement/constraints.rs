@@ -1,8 +1,7 @@
 //! Narrows the scheduler's choice of nodes by a service's placement constraints.
 //!
 //! A *constraint* is something that a service needs and only some nodes have, such as a
-//! bind-mounted folder or a device. It is either required or only preferred. The `explain_tie`
-//! methods describe a constraint for the user.
+//! bind-mounted folder or a device. It is either required or only preferred.
 
 use super::{FreeCapacity, NodeCapacity};
 use crate::logic::state::State;
@@ -105,8 +104,8 @@ impl<'a> FreeCapacity<'a> {
         mut candidates: Vec<&NodeCapacity>,
         error_suffix: &str,
     ) -> Result<NodeId, String> {
-        // Stay with a folder that the service has written to even if its node is full, because
-        // moving would split the data.
+        // One preference is binding if any candidate meets it: the node with a folder that the
+        // service has written to. Moving away from a full node would split the data.
         for folder in preferences.iter().filter(|it| it.kind == ConstraintKind::WrittenFolder) {
             retain_if_any_match(&mut candidates, |node| folder.nodes.contains(&node));
         }
@@ -219,9 +218,9 @@ impl<'a> FreeCapacity<'a> {
         // The user may have stopped the service, moved its files to another node, and started it
         // again. It should then not run without them.
         if state.may_have_moved(service, spec, &folder.name) {
-            let where_the_files_are = state.explain_tie(folder);
+            let nodes_with_files_message = state.explain_tie(folder);
             return Err(format!(
-                "{where_the_files_are}: let it run there, or bring the files back; \
+                "{nodes_with_files_message}: let it run there, or bring the files back; \
                  `place.on_each_node` accepts the empty folder"
             ));
         }

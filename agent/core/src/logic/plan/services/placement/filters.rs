@@ -313,8 +313,8 @@ impl<'a> FreeCapacity<'a> {
 
         for port in fixed_ports(spec) {
             candidates.retain(|it| !it.is_port_taken(port, borrowable.get(&it.node.id)));
-            // In a local cluster, several nodes run on one machine. A port that is bound to an
-            // explicit address can be open only once there, so one use rules out all these nodes.
+            // In a local cluster, several nodes share one machine. If one of them has bound the
+            // port to an explicit address, the port is taken for all of them.
             if self.is_taken_on_shared_machine(port, &borrowable) {
                 candidates.retain(|it| !it.shares_machine());
             }
@@ -361,8 +361,8 @@ impl<'a> FreeCapacity<'a> {
     /// `candidates` that support mirroring. If none does, keeps them all.
     ///
     /// # Errors
-    /// The task should wait, because a candidate has yet to report whether it supports mirroring,
-    /// and no other candidate does.
+    /// No candidate is known to support mirroring, but one has yet to report. The task waits for
+    /// that report.
     fn prefer_mirror_support(
         &self,
         spec: &ServiceSpec,
@@ -395,9 +395,10 @@ fn filter_by_reservations(
     let reserved = spec.reserved();
 
     // A node may still run tasks of a removed service whose spec is gone. Nobody knows which
-    // memory, CPUs or ports they hold. So avoid that node if the new task reserves resources, or if
-    // it needs something exclusively, so that it cannot even run beside its own replicas.
-    if reserved != Reservation::default() || !spec.may_overlap() {
+    // memory, CPUs or ports they hold. Avoid that node if the new task could conflict with them.
+    let reserves_resources = reserved != Reservation::default();
+    let needs_exclusive_resource = !spec.may_overlap();
+    if reserves_resources || needs_exclusive_resource {
         candidates.retain(|it| !it.has_tasks_of_unknown_spec);
         if candidates.is_empty() {
             return Err(

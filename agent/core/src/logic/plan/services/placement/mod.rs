@@ -204,11 +204,10 @@ impl<'a> FreeCapacity<'a> {
         let chosen = self.nodes.get_mut(&node).expect("it was chosen among the slots");
         self.task_count += 1;
         chosen.tasks += 1;
-        // Count the spec's encoded size, because all specs of a node must fit into one message.
+        // A node gets the specs of all its tasks in one message, whose size is limited.
         chosen.task_specs_bytes += spec.order_size_bytes();
         chosen.reserve_resources(service, spec);
-        // Apart from declared reservations, subtract the task's expected use from the node's
-        // measured free memory.
+        // Also subtract the task's expected use from the node's measured free memory.
         self.measured_memory.take(service, spec, node);
         *chosen.replica_counts.entry((service, version)).or_default() += 1;
 

@@ -138,7 +138,7 @@ impl<'a> ServicePlan<'a> {
             capacity.node_of_sidecar_volumes(&self.service.name, self.target_version, self.spec());
         node_with_volumes.is_some_and(|node| node != task.node)
             || self.belongs_elsewhere(task, capacity)
-            || self.returns_to_original(task, capacity)
+            || self.should_return_to_current_files(task, capacity)
     }
 
     /// Returns whether `task` has failed, and should be stopped at once because a task of another
@@ -263,7 +263,11 @@ impl<'a> ServicePlan<'a> {
     ///
     /// Suppose that the task's node was lost, and the task moved to a node with an incomplete or
     /// outdated copy of the folder. It should return once the first node is back.
-    fn returns_to_original(&self, task: &TaskRecord, capacity: &FreeCapacity<'a>) -> bool {
+    fn should_return_to_current_files(
+        &self,
+        task: &TaskRecord,
+        capacity: &FreeCapacity<'a>,
+    ) -> bool {
         let PlanInput { state, observed, now, .. } = *self.input;
         let name = &self.service.name;
         let spec = self.spec();
@@ -288,9 +292,8 @@ impl<'a> ServicePlan<'a> {
                 && has_current_files(node)
         };
 
-        // Tasks are listed oldest first. So a task beyond the desired number is the replacement,
-        // and shows that the move has begun. Go on with it unless the replacement has failed or is
-        // late.
+        // During a move, the service has one task more than desired. The extra one is the
+        // replacement, and is listed last. Go on with the move unless it has failed or is late.
         let mut active_tasks = state.tasks_of(name).filter(|sibling| sibling.should_run);
         if let Some(replacement) = active_tasks.nth(self.desired) {
             return is_good_destination(replacement.node)

@@ -336,20 +336,19 @@ fn completed_version_to_revive(
         return None;
     }
 
-    // If the service has been ready with its current spec before, this update is only a restart.
-    // The update has either failed or is waiting, so "not waiting" means failed. After a failed
-    // restart the old version is no better, so keep trying the new one.
+    // An update is only a restart if the service has been ready with the same spec before. After
+    // a failed restart the old version is no better, so keep trying the new one.
     let is_restart = service.has_worked();
-    let has_update_failed = || !state.is_update_waiting(service);
-    if is_restart && has_update_failed() {
+    let is_failed_restart = is_restart && !state.is_update_waiting(service);
+    if is_failed_restart {
         return None;
     }
 
     // Do not go back if the new image may have changed the volumes, because old code may not work
     // on migrated data.
     let old_spec = service.completed_spec()?;
-    let has_same_volumes = state.changed_volumes(&service.name, old_spec).is_empty();
-    has_same_volumes.then_some(version)
+    let is_data_unchanged = state.changed_volumes(&service.name, old_spec).is_empty();
+    is_data_unchanged.then_some(version)
 }
 
 /// Returns whether the service's old tasks must stop before their replacements start.
@@ -434,9 +433,8 @@ impl<'a> ServicePlan<'a> {
         } else {
             None
         };
-        // The new task starts beside the old one (`start_first`) on two conditions. Neither the
-        // update's options nor the circumstances demand stopping first. And two tasks can run at
-        // once, because the spec has nothing exclusive, such as a host port.
+        // Unless the old task must stop first, the new one starts beside it. Two tasks cannot run
+        // at once if the spec needs something exclusively, such as a host port.
         let stops_first = must_stop_first(state, service);
         let can_run_twice = || service.spec().may_start_first();
 
@@ -510,11 +508,11 @@ impl<'a> ServicePlan<'a> {
             return;
         }
 
-        // The newest version may have to wait for a dependency, a backup or a database migration.
-        // `target_version`, which new tasks get, is then normally an older version. If it is still
-        // the newest, no older one is usable, so no task can start.
+        // While the newest version waits for a dependency, a backup or a database migration, new
+        // tasks can start only with an older version.
+        let has_no_fallback = self.target_version == service.version;
         let newest_version_must_wait = state.is_update_waiting(service);
-        if newest_version_must_wait && self.target_version == service.version {
+        if newest_version_must_wait && has_no_fallback {
             return;
         }
         match service.spec().replicas {
@@ -550,7 +548,8 @@ impl<'a> ServicePlan<'a> {
             }
         };
 
-        // The new task takes over the files of an ended task on its node, so no other task can.
+        // A new task inherits the container files of an ended task on the same node. Remove that
+        // ended task from the list, because its files can be inherited only once.
         if let Some(index) = self.ended_predecessors.iter().position(|task| task.node == node) {
             self.ended_predecessors.remove(index);
         }

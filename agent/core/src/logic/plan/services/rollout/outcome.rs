@@ -24,9 +24,9 @@ use disco_model::{
 };
 
 impl<'a> ServicePlan<'a> {
-    /// Checks whether the service's rollout has succeeded or failed, unless the service is in a
-    /// state in which its tasks say nothing about that. Also tells the user what a starting service
-    /// waits for.
+    /// Checks whether the service's rollout has succeeded or failed. Skips the check if the
+    /// service is stopped, about to restart, or resuming from a hold. Also tells the user what a
+    /// starting service waits for.
     pub(super) fn check_progress(&mut self) {
         let state = self.input.state;
         let service = self.service;
@@ -54,7 +54,8 @@ impl<'a> ServicePlan<'a> {
         // such a hold has just ended, give the tasks time to resume.
         let is_on_hold = |task: &&TaskRecord| task.last_report.state == TaskState::Held;
         let is_hold_over = state.hold_for_too_few_nodes().is_none();
-        if is_hold_over && self.tasks_to_keep.iter().any(is_on_hold) {
+        let is_resuming = is_hold_over && self.tasks_to_keep.iter().any(is_on_hold);
+        if is_resuming {
             return;
         }
         self.check_rollout();

@@ -24,7 +24,7 @@ struct ReplacementLimits {
     /// stopped, placed and stopped again.
     new_tasks_max: usize,
     /// False if a missing replica has already failed to find a node.
-    has_room: bool,
+    did_missing_replicas_fit: bool,
     /// Whether this plan has already stopped old tasks, which will free resources.
     has_stopped_old_tasks: bool,
 }
@@ -66,8 +66,8 @@ impl<'a> ServicePlan<'a> {
         // Stop the old tasks whose replacements have finished starting. For example, with 3 desired
         // replicas, 1 settled task and 3 old ones, one old task is unneeded.
         let old_tasks = self.order_for_replacement();
-        let unneeded =
-            (settled + old_tasks.len()).saturating_sub(self.desired).min(old_tasks.len());
+        let surplus = (settled + old_tasks.len()).saturating_sub(self.desired);
+        let unneeded = surplus.min(old_tasks.len());
         let (unneeded_tasks, remaining) = old_tasks.split_at(unneeded);
         for task in unneeded_tasks {
             self.stop(task);
@@ -82,7 +82,7 @@ impl<'a> ServicePlan<'a> {
             // Never have more tasks of the new version than desired replicas.
             new_tasks_max: self.desired.saturating_sub(kept + missing),
             // If a missing replica found no node, an additional task will not find one either.
-            has_room: all_fit,
+            did_missing_replicas_fit: all_fit,
             // The tasks that were stopped above will soon free their resources.
             has_stopped_old_tasks: unneeded > 0,
         };
@@ -99,9 +99,9 @@ impl<'a> ServicePlan<'a> {
         capacity: &mut FreeCapacity<'a>,
     ) {
         let mut stops_max = limits.replacements_max;
-        let mut are_nodes_full = !limits.has_room;
+        let mut are_nodes_full = !limits.did_missing_replicas_fit;
         if self.start_first {
-            if limits.has_room {
+            if limits.did_missing_replicas_fit {
                 let starts_max =
                     limits.replacements_max.min(old_tasks.len()).min(limits.new_tasks_max);
                 match self.start_beside_old_tasks(starts_max, capacity) {
@@ -162,9 +162,8 @@ impl<'a> ServicePlan<'a> {
         self.tasks_to_keep.iter().filter(|task| is_settled(task)).count()
     }
 
-    /// Places the `missing` replicas at once, regardless of `update.parallel`, the limit on
-    /// parallel replacements. Returns how many replicas are on their way, whether placed or waiting
-    /// for an old task to exit. These count against that limit.
+    /// Places all `missing` replicas at once. The result says whether they all fit, and how many
+    /// are under way: placed, or waiting for an old task to exit.
     ///
     /// Returns `None` if this round has reached its limit of commands. The next round continues.
     fn place_missing(
