@@ -48,13 +48,13 @@ fn overdue(
     // Measure the age with the cluster's clock. A timer kept by the leader would begin again at
     // zero when the leader restarts, which would hide the problem.
     let age_ms = input.cluster_time_ms().saturating_sub(newest.unwrap_or(volume.created_ms));
-    let folder_fails = input.state.backup_folder_for(name).is_some()
+    let has_folder_backup_failed = input.state.backup_folder_for(name).is_some()
         && input
             .state
             .last_attempted_repository(volume)
             .is_some_and(|last| last.is_in_folder() && last.failures > 0);
     let tolerance_ms = (every_ms / 2).clamp(HOUR_MS, 12 * HOUR_MS);
-    let is_overdue = folder_fails || age_ms >= every_ms.saturating_add(tolerance_ms);
+    let is_overdue = has_folder_backup_failed || age_ms >= every_ms.saturating_add(tolerance_ms);
     if !is_overdue {
         return None;
     }
@@ -132,6 +132,8 @@ fn add_overdue_backups(input: &PlanInput, problems: &mut Vec<Problem>) {
         let Some(age_ms) = overdue(input, name, volume, every_ms) else { continue };
 
         // Explain the delay. `location` is the node, folder or bucket that should store the backup.
+        let runs_tasks_without_backups =
+            |node| state.takes_tasks(node) && !state.takes_backups(node);
         let reason = match state.next_backup_location(name, volume) {
             Some(location) if state.has_repository_for(volume, &location) => {
                 last_failure(input, volume)
@@ -143,16 +145,10 @@ fn add_overdue_backups(input: &PlanInput, problems: &mut Vec<Problem>) {
             // Two kinds of nodes run tasks but get no backups. A volunteer is a machine lent by an
             // outsider, who must not see the data. A node with a `disk` share gives the cluster
             // only a part of its disk, which backups could fill.
-            None if state
-                .nodes
-                .values()
-                .any(|node| state.takes_tasks(node) && !state.takes_backups(node)) =>
-            {
-                Some(
-                    "no other node is ready, and volunteers and nodes with a `disk` share do not \
+            None if state.nodes.values().any(runs_tasks_without_backups) => Some(
+                "no other node is ready, and volunteers and nodes with a `disk` share do not \
                      store backups",
-                )
-            }
+            ),
             None => Some("no other node is ready"),
         };
         problems.push(Problem::CopyOverdue {
@@ -383,8 +379,7 @@ fn note_pending_first_backups(
 /// Adds notes about files that backups leave out: device files, and data that was not taken over
 /// when the user migrated a Docker Compose stack to this cluster.
 fn note_omitted_files(state: &State, notes: &mut Vec<String>) {
-    // Device files are skipped both by backups and when a volume moves to another node.
-    // `lacks_devices` is set on a backup that has skipped some, so its volume contains them.
+    // A volume contains device files if its backup had to skip some (`lacks_devices`).
     let with_devices = state.volumes().filter(|(_, volume)| {
         let facts = state.current_backup(volume.number).and_then(|(_, backup)| backup.details);
         facts.is_some_and(|facts| facts.lacks_devices.is_some())
@@ -487,10 +482,11 @@ fn long_pause(
         return None;
     }
     let settings = state.volume_backup_options(name);
-    let pause = duration(details.paused_ms / 1000 * 1000);
+    let whole_seconds_ms = details.paused_ms / 1000 * 1000;
+    let pause = duration(whole_seconds_ms);
     let limit = duration(settings.pause_ms);
-    // Mention the interval, unless the user has declared one and it is being met.
-    let rarer = match settings.every_ms {
+    // Mention the actual interval, unless the user has asked for one at least as long.
+    let interval_remark = match settings.every_ms {
         Some(declared_interval_ms) if declared_interval_ms >= actual_interval_ms => String::new(),
         _ => format!(", so it is made only every {}", rough_duration(actual_interval_ms)),
     };
@@ -502,6 +498,6 @@ fn long_pause(
     };
     Some(format!(
         "a backup of volume {name} pauses its services for about {pause} (`backup.pause` allows \
-         {limit}){rarer}{remedy}"
+         {limit}){interval_remark}{remedy}"
     ))
 }

@@ -77,9 +77,7 @@ fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Comma
     };
 
     let location = override_node.map_or(default_location, RepositoryLocation::Node);
-    // `has_repository_for` is also true if the limit on repositories allows creating one.
-    let has_or_may_create_repository = state.has_repository_for(volume, &location);
-    if !has_or_may_create_repository {
+    if !state.has_repository_for(volume, &location) {
         return None;
     }
     Some(Command::Volume(VolumeChange::Copy {

@@ -156,9 +156,8 @@ fn delete_obsolete_repositories(
         {
             continue;
         }
-        // A repository without a name is the target of a repository's move to another node. If that
-        // move was cancelled, the copying may still go on. To be safe, wait until no repository is
-        // being pruned or moved.
+        // Moving a repository copies it into a new one that has no name yet. The copying may go on
+        // after the move was cancelled, so keep the new one until all maintenance has ended.
         let is_destination_of_move = repository.name.is_empty();
         if is_destination_of_move && under_maintenance.is_some() {
             continue;
@@ -207,9 +206,8 @@ fn move_job(input: &PlanInput) -> Option<VolumeJob> {
 
 /// Returns a job for each new volume that has yet to be filled from a backup.
 ///
-/// A restore writes into a new volume, which takes over its name only when it is complete.
-/// `trashed_volumes` lists all nameless volumes: the deleted ones, and these new ones. Only the new
-/// ones have a `restore_source`.
+/// A restore writes into a new volume, which gets the old volume's name only once it is complete.
+/// Until then, `trashed_volumes` lists it among the deleted volumes, but with a `restore_source`.
 fn restore_jobs(input: &PlanInput) -> impl Iterator<Item = VolumeJob> {
     let state = input.state;
     let leader = input.me;
@@ -229,8 +227,8 @@ fn restore_jobs(input: &PlanInput) -> impl Iterator<Item = VolumeJob> {
     })
 }
 
-/// Returns a job for each standby that should unpack a newer backup. A standby is a node that
-/// keeps a volume's newest backup unpacked, so that a failover is quick.
+/// Returns a job for each standby that should unpack a newer backup. A standby is a spare volume
+/// on another node. It has the newest backup already unpacked, so that a failover is quick.
 fn standby_jobs(input: &PlanInput) -> impl Iterator<Item = VolumeJob> {
     let state = input.state;
     let leader = input.me;

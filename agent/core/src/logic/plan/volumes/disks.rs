@@ -96,7 +96,8 @@ fn change(input: &PlanInput, disk_volume: DiskVolume) -> Option<DiskChange> {
     let state = input.state;
     let node = disk_volume.volume.node;
     let step = disk_volume.disk.step;
-    let is_gone = state.nodes.get(&node).is_none_or(|node| state.is_leaving(node));
+    let is_node_removed_or_leaving =
+        state.nodes.get(&node).is_none_or(|node| state.is_leaving(node));
 
     // A volume that is not `is_named` is either deleted or still being imported. Release the disk
     // of a deleted one, and leave an import alone.
@@ -127,13 +128,12 @@ fn change(input: &PlanInput, disk_volume: DiskVolume) -> Option<DiskChange> {
         }
     }
 
-    // Assign a detached disk to the best node. If the disk's node was removed from the cluster or
-    // is being removed (`is_gone`), always release the disk. Otherwise release it only if that is
-    // safe and the group belongs on another node.
+    // A removed or leaving node always loses the disk. Any other node loses it only if that is
+    // safe and the group belongs elsewhere.
     match step {
         DiskStep::Free => group.best_node().ok().map(DiskChange::Assign),
         DiskStep::Close | DiskStep::Detach => None,
-        _ if is_gone => Some(DiskChange::Leave),
+        _ if is_node_removed_or_leaving => Some(DiskChange::Leave),
         _ if can_leave && group.best_node().is_ok_and(|best| best != node) => {
             Some(DiskChange::Leave)
         }
@@ -560,12 +560,9 @@ fn problem(input: &PlanInput, disk_volume: DiskVolume) -> Option<Problem> {
     let node_name =
         state.nodes.get(&node).map_or(disk.attachment.machine.as_str(), |node| node.name.as_str());
 
-    // A lost node whose machine is on may still write to the disk. That is impossible in the three
-    // steps listed, because the disk is not mounted yet or was already unmounted.
-    if state.is_lost(node)
-        && !is_machine_off(state, node)
-        && !matches!(disk.step, DiskStep::Create | DiskStep::Detach | DiskStep::Free)
-    {
+    // A lost node whose machine is on may still write to a mounted disk.
+    let is_unmounted = matches!(disk.step, DiskStep::Create | DiskStep::Detach | DiskStep::Free);
+    if state.is_lost(node) && !is_machine_off(state, node) && !is_unmounted {
         return Some(Problem::DiskOnLostNode { volume, node: node_name.into() });
     }
 

@@ -149,14 +149,15 @@ impl FolderSizes {
         // Forget all rounds that never finished, and those of folders that are no longer compared.
         let compared = state.compared_folders();
         self.rounds.retain(|path, round| round.ended.is_some() && compared.contains(path.as_str()));
-        // A round has failed if some node did not answer. Count consecutive failures, so that
+        // A finished round has failed if it lacks an answer. Count consecutive failures, so that
         // retries can back off.
         let failed = self.rounds.get(path).filter(|round| round.sizes.len() < round.nodes_asked);
         let failures = failed.map_or(0, |round| round.failures + 1);
-        // All online nodes that have the folder are asked. Count them, and then narrow the list to
-        // those on which a task mounts it. That later helps to guess which copy is the original.
-        let mut in_use = online_nodes_with_folder(state, path);
-        let nodes_asked = in_use.len();
+        let online_nodes = online_nodes_with_folder(state, path);
+        let nodes_asked = online_nodes.len();
+
+        // Knowing where tasks mount the folder later helps to guess which copy is the original.
+        let mut in_use = online_nodes;
         in_use.retain(|node| !state.readers_on(*node, path).is_empty());
         let round = Round {
             began: now,

@@ -74,12 +74,11 @@ struct Listening {
 impl NodeAnswers {
     /// Updates the timers and the history of a node from its new DRBD `status`.
     fn record_status(&mut self, status: &MirrorStatus, now: u64) {
-        // `disconnected_since` is when the node began to write without a link to its peer. As long
-        // as it is not seen doing that, keep moving the time forward, so that the duration stays
-        // zero.
+        // Restart the disconnection timer, unless the node is still writing without a link to its
+        // peer.
         let is_linked = matches!(status.link, MirrorLink::Syncing | MirrorLink::Connected);
-        let answers_regularly = now <= self.answered_at + SILENT_AFTER_MS;
-        let is_still_writing_alone = !is_linked && status.may_write() && answers_regularly;
+        let is_previous_answer_recent = now <= self.answered_at + SILENT_AFTER_MS;
+        let is_still_writing_alone = !is_linked && status.may_write() && is_previous_answer_recent;
         if !is_still_writing_alone {
             self.disconnected_since = now;
         }
@@ -153,9 +152,8 @@ fn pass_checksums(
     now: u64,
 ) {
     let checksums = match answer {
-        // Discard the answer if the comparison assumes a mirror that is in sync, but the link is
-        // down: new writes would look like damage. A comparison that knows that the mirror is
-        // behind already allows for such differences.
+        // While the link is down, new writes would look like damage, so discard the answer. The
+        // exception is a comparison with an outdated mirror, which expects such differences.
         Ok(reply) if reply.status.link != MirrorLink::Connected && !comparison.is_mirror_behind => {
             return;
         }
@@ -248,8 +246,7 @@ impl MirrorAnswers {
             Ok(reply) => (Some(reply.status), reply.failure),
             Err(error) => (None, Some(error)),
         };
-        // `known` is what the node has answered before. The same status is news too if it answers
-        // an order for another revision.
+        // An answer is news if its status or its revision differs from the node's previous answer.
         let has_changed = known.status != status || known.status_generation != order.generation;
         known.status = status;
         known.status_generation = order.generation;

@@ -63,11 +63,11 @@ impl FileComparison {
             return None;
         }
 
-        // A mirror that is in sync is compared only on request, which `record.comparison`
-        // expresses. A mirror that is behind is about to be overwritten by a resync. It is always
-        // compared first, in case it has good data where the writer's file is damaged.
+        // A mirror that is in sync is compared only on request. A mirror that is behind is always
+        // compared, because a resync is about to overwrite data that may be damaged on the writer.
+        let is_requested = saved_progress.is_some();
         let is_in_sync = record.synced_attachment.is_some();
-        if is_in_sync && saved_progress.is_none() {
+        if is_in_sync && !is_requested {
             return None;
         }
         Some(FileComparison {
@@ -186,7 +186,9 @@ impl FileComparison {
             // anyway. So then look only for the known kind of damage: a bug in an earlier release
             // could leave zeros in place of data on the writer.
             let is_suspect = |(_, [writer, mirror]): &(usize, [u32; 2])| {
-                writer != mirror && (*writer == 0 || !self.is_mirror_behind)
+                let is_zeroed_on_writer = *writer == 0;
+                let must_all_blocks_match = !self.is_mirror_behind;
+                writer != mirror && (is_zeroed_on_writer || must_all_blocks_match)
             };
             self.suspects = blocks.into_iter().enumerate().filter(is_suspect).collect();
         } else {

@@ -192,9 +192,8 @@ fn check_waited_long_enough(
     Ok(())
 }
 
-/// Returns the backup repository from which a restore has failed most recently, since `lost_node`
-/// was lost. `recovery` lists the volumes to restore, each with the repository of its newest
-/// backup.
+/// Returns the backup repository of the most recent failed restore since `lost_node` was lost.
+/// Considers only the repositories that `recovery` would restore from.
 fn last_failed_restore<'a>(
     state: &'a State,
     recovery: &LossRecovery,

@@ -73,7 +73,7 @@ fn next_change(input: &PlanInput) -> Option<VolumeChange> {
 /// third standby moves to B.
 fn consolidate_standbys(input: &PlanInput) -> Option<VolumeChange> {
     let state = input.state;
-    // This rule is off until the whole cluster has been upgraded to a release that has it.
+    // Standbys are gathered only once the whole cluster runs a release that supports it.
     if !state.allows(kinds::STACK_FAILOVER) {
         return None;
     }
@@ -99,8 +99,8 @@ fn consolidate_standbys(input: &PlanInput) -> Option<VolumeChange> {
         state.backup_for_loss(volume).map(|(_, backup)| backup.bytes)
     });
     volumes.into_iter().find_map(|(volume, standby)| {
-        // Get the recovery plan for this volume. It lists the volumes that must be restored
-        // together, because services use them together. Their standbys need the same node.
+        // Among the companions, those that services use together must be restored together, so
+        // their standbys need the same node.
         let restored_together = state.plan_loss_recovery(&standby.name).ok()?;
 
         // If preparing a standby fails on one node, it moves to another and is pinned there. Do not

@@ -93,9 +93,8 @@ struct Companion<'a> {
 impl<'a> Takeover<'a> {
     /// Prepares the search for a node that takes over some volumes from the lost node `from`.
     ///
-    /// `loss` is the plan for restoring one set of volumes that services use together; `parts`
-    /// lists them by name. The same projects may have other volumes on `from`, which are restored
-    /// separately. Those are the companions that this function collects.
+    /// `loss` is the plan for restoring volumes that services use together. This function collects
+    /// their companions that the plan does not cover.
     fn new(input: &'a PlanInput<'a>, loss: &'a LossRecovery, from: NodeId) -> Takeover<'a> {
         let state = input.state;
         let projects: Vec<_> =
@@ -130,7 +129,7 @@ impl<'a> Takeover<'a> {
         let mut reason = "no other node is ready".to_owned();
         let is_lost_volume = |name: &str| self.loss.has(name);
         for node in ready {
-            match self.check_room_for_users(node, is_lost_volume) {
+            match self.check_room_for_services(node, is_lost_volume) {
                 Ok(()) => nodes.push(node),
                 Err(obstacle) => reason = obstacle,
             }
@@ -138,8 +137,9 @@ impl<'a> Takeover<'a> {
         if nodes.is_empty() { Err(reason) } else { Ok(nodes) }
     }
 
-    /// Checks that the node can run all services of the volumes that `is_moved` accepts.
-    fn check_room_for_users(
+    /// Checks that `node` has room for every service that mounts a moved volume. `is_moved` takes
+    /// the name of a volume, and says whether it moves to `node`.
+    fn check_room_for_services(
         &self,
         node: &NodeRecord,
         is_moved: impl Fn(&str) -> bool,
@@ -162,7 +162,7 @@ impl<'a> Takeover<'a> {
             self.loss.has(name)
                 || self.companions_on(node.id).any(|other| other.name == name && !other.is_restored)
         };
-        self.check_room_for_users(node, is_moved).is_ok()
+        self.check_room_for_services(node, is_moved).is_ok()
             && !self.input.observed.memory.lacks_memory_for_users(self.input.state, node, is_moved)
     }
 
@@ -175,8 +175,8 @@ impl<'a> Takeover<'a> {
     }
 }
 
-/// Describes the volume `name` as a companion of the other volumes of the lost node `from`: where
-/// it goes, and how strongly the others should follow it. Returns `None` if it has no destination.
+/// Returns the node to which the volume `name` goes from the lost node `from`, with a weight that
+/// attracts its companions to that node. Returns `None` if the volume has no destination.
 fn as_companion<'a>(
     state: &State,
     name: &'a str,
@@ -193,8 +193,7 @@ fn as_companion<'a>(
         }
         volume.node
     } else {
-        // It is still on `from`. If a new volume is being restored to replace it, follow that one.
-        // Otherwise follow the standby.
+        // The volume goes to the node on which it is being restored, or else to its standby.
         let running_restore =
             state.volumes_being_restored().find(|(_, source)| source.replaces == volume.number);
         match running_restore {

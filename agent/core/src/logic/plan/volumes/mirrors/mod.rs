@@ -149,13 +149,9 @@ impl<'a> MirroredVolume<'a> {
             return false;
         }
 
-        // The comparison is not finished. Resync all the same if that would send only the writes
-        // that the mirror has missed, which is harmless; if it is too late to stop it; or if a node
-        // is too old to compute checksums, so that the wait would never end.
-        let may_resync = self.would_resync_only_new_writes(input)
-            || self.has_resync_begun()
-            || self.is_comparison_impossible();
-        !may_resync
+        let is_harmless = || self.would_resync_only_new_writes(input);
+        let is_waiting_pointless = || self.has_resync_begun() || self.is_comparison_impossible();
+        !is_harmless() && !is_waiting_pointless()
     }
 
     /// Returns whether a resync would send only the writes that the mirror has missed, which is
@@ -385,13 +381,12 @@ fn plan_group(
     }
 
     // Plan each volume's two nodes. A writer that has stepped down must not resume while the mirror
-    // counts as in sync and so may take over. Unlike `is_ready_to_take_over` above, this does not
-    // require the mirror to answer.
-    let is_mirror_entitled = may_take_over(group);
+    // is recorded as in sync. Even a mirror that is silent now may yet take over.
+    let is_mirror_recorded_in_sync = may_take_over(group);
     for member in group {
         match member
             .writer
-            .and_then(|status| next_for_writer(input, member, status, is_mirror_entitled))
+            .and_then(|status| next_for_writer(input, member, status, is_mirror_recorded_in_sync))
         {
             Some(Next::Change(change)) => {
                 decisions.push(propose(current_revisions(&[*member]), change))
@@ -603,8 +598,8 @@ fn new_order(
         // that the mirror lacks is no longer valid.
         pairing: record.pairing,
         bytes: record.bytes,
-        // A node's stamp changes whenever its writes freeze. Sending it back ensures that a delayed
-        // order to resume the writes cannot end a later freeze.
+        // DRBD freezes a node's writes when its link is lost, and each freeze gets a new stamp.
+        // Sending the stamp back keeps a delayed order to resume from ending a later freeze.
         stamp: last_status.map_or(0, |status| status.stamp),
         step,
         // The sender fills these in: how to reach the other node, and which container images the

@@ -44,7 +44,7 @@ pub(super) fn new_mirror<'a>(
         return None;
     }
 
-    // The group's volumes may have different mirror nodes so far. Follow the best one.
+    // The group's volumes may have different mirror nodes so far, but must end up with one.
     let current_mirror = volume_with_best_mirror(group)?.record.mirror;
 
     // Replace a mirror that makes no progress, with one exception. A bug in an earlier release
@@ -122,9 +122,8 @@ pub(super) fn load_drbd_on_both_nodes(
         return Ok(false);
     }
 
-    // Do not wait for a second node if the same services have other volumes that are mirrored
-    // already. While this group has no mirror, those volumes could fail over without it, which
-    // would split the services' data between two nodes.
+    // The services may have other volumes that are mirrored already, and that could fail over
+    // without these new ones. To avoid splitting the data, begin without waiting for a second node.
     let already_mirrored_volumes = state.mirror_group_of(first.number);
     if !already_mirrored_volumes.is_empty() {
         return Ok(true);
@@ -138,7 +137,7 @@ pub(super) fn load_drbd_on_both_nodes(
 /// poll otherwise. The module takes memory, so it is loaded only on demand.
 ///
 /// # Errors
-/// The last attempt has failed, or the node runs too old a release. Attempts continue, because a
+/// The node's last step has failed, or its release is too old. The step is still added, because a
 /// user may fix the cause.
 fn request_drbd_module(
     input: &PlanInput,

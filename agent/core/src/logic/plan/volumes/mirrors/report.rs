@@ -61,9 +61,8 @@ pub(crate) fn view(
         is_moving: record.is_some_and(|record| record.is_moving || record.is_switching_roles),
         // A mirror is postponed until two nodes have loaded the DRBD module.
         is_postponed: state.is_mirror_postponed(volume.number),
-        // The two nodes' files are checked for damage by comparing checksums. If they differ for
-        // any volume of the group, the user must choose a node. The same applies if the check has
-        // failed, which only the leader knows.
+        // The user must choose which node's data to keep if the files of any volume in the group
+        // differ. The same applies if they could not be compared, which only the leader knows.
         differs: match input {
             Some(input) => group(input, volume.number).iter().any(needs_user_to_choose_node),
             None => state.mirror_differs(volume.number),
@@ -182,8 +181,8 @@ fn describe_mirror(
         return Some(describe_replication(input, name, &pair, &group, mirror));
     }
 
-    // No node has the mirror yet. Choose one as a dry run, to learn what prevents it. There is no
-    // current mirror to exclude (`None`), and the planned steps are discarded.
+    // No node has the mirror yet. Run the choice of a node only for its error message, and discard
+    // the steps that it plans.
     let reason = match nodes::choose(input, &group, None, &mut Steps::new()) {
         Ok(_) => "its mirror begins".into(),
         Err(reason) => reason,
@@ -201,7 +200,7 @@ fn describe_serious_fault(
 ) -> Option<(MirrorState, String)> {
     let state = input.state;
     let writer_node = pair.volume.node;
-    let reason_writes_are_blocked = why_waiting(input, name, pair, group);
+    let reason_writes_are_blocked = why_writes_are_blocked(input, name, pair, group);
     let difference_in_this_volume = difference(input, name, pair, group);
 
     // The mirror cannot take over if the two files differ for any volume in the group.
@@ -220,7 +219,8 @@ fn describe_serious_fault(
         return Some((MirrorState::Differs, reason));
     }
 
-    // The files agree, but writes may be blocked. If the writer's node is online, add its error.
+    // This volume's files agree, but writes may be blocked.
+    // If the writer's node is online, add its error.
     let mut reason = reason_writes_are_blocked?;
     if state.is_present(writer_node)
         && let Some(error) = recent_error(input, pair, writer_node)
@@ -265,7 +265,7 @@ fn describe_replication(
         return (MirrorState::CatchingUp, Some(percent), reason);
     }
 
-    describe_missing_resync(input, name, pair, group, mirror)
+    explain_why_not_resyncing(input, name, pair, group, mirror)
 }
 
 /// Explains why the node `mirror` is not catching up with the writer of the volume `name`. Returns
@@ -273,7 +273,7 @@ fn describe_replication(
 ///
 /// A bug in an earlier release could damage either node's file. So a mirror from that release is
 /// neither overwritten nor replaced until the two files have been compared by checksums.
-fn describe_missing_resync(
+fn explain_why_not_resyncing(
     input: &PlanInput,
     name: &str,
     pair: &MirroredVolume,
@@ -294,8 +294,8 @@ fn describe_missing_resync(
         }
         return unprotected(reason);
     }
-    // The user must choose a node, because the files of a volume in the group differ or cannot be
-    // read. That may be this volume, or another one that its services use.
+    // The user must choose which node's data to keep, because the files of a volume in the group
+    // differ or cannot be read. That may be this volume, or another one that its services use.
     if group.iter().any(needs_user_to_choose_node) {
         let other_volume =
             "another volume of its services is waiting for you to run `disco volume promote`";
@@ -345,7 +345,7 @@ fn difference(
         }
     }
     // The mirror is not recorded as in sync, so choosing it would also lose the newest writes.
-    if pair.record.synced_attachment.is_none() {
+    if !pair.is_recorded_in_sync() {
         message += &format!("; {mirror} LACKS all writes since its link was lost");
     }
 
@@ -366,7 +366,8 @@ fn advise_which_file_to_keep(
         return "wait until the comparison finishes, and then choose a node";
     }
 
-    // Zeros in place of data are the sign of a damaged file.
+    // A bug in an earlier release could zero blocks. So a file counts as damaged if it has zeros
+    // where the other file has data.
     let results = || group.iter().filter_map(MirroredVolume::comparison_result);
     let is_writer_damaged = results().any(|it| it.writer_zeros > 0);
     let is_mirror_damaged = results().any(|it| it.mirror_zeros > 0);
@@ -414,7 +415,7 @@ pub(crate) fn notes(input: &PlanInput) -> Vec<String> {
 
 /// Returns why no node may write to the mirrored volume `name` now, with advice if the user must
 /// act. Returns `None` if the writer is writing, or if there is no sign that it has stopped.
-fn why_waiting(
+fn why_writes_are_blocked(
     input: &PlanInput,
     name: &str,
     pair: &MirroredVolume,
@@ -428,7 +429,7 @@ fn why_waiting(
         return Some(describe_possibly_lost_writes(input, name, pair));
     }
 
-    // The remaining causes pass by themselves.
+    // The remaining causes are temporary, so their messages give no advice.
     let (writer, mirror) = node_names(input.state, pair);
     if record.is_switching_roles {
         return Some(format!("it is moving to {mirror}"));
@@ -696,7 +697,8 @@ fn check_promotion(input: &PlanInput, name: &str, node: NodeId) -> Result<(), St
 /// writer's, in case only the mirror has good data.
 fn risk_of_change(state: &State, number: u64, bytes: Option<u64>) -> Option<&'static str> {
     let record = state.mirror(number);
-    if record.map(|record| record.bytes) == bytes {
+    let is_unchanged = record.map(|record| record.bytes) == bytes;
+    if is_unchanged {
         None
     } else if !state.allows(kinds::COMPARED_MIRRORS) {
         // Files are compared only once the whole cluster has been upgraded.
@@ -704,7 +706,7 @@ fn risk_of_change(state: &State, number: u64, bytes: Option<u64>) -> Option<&'st
     } else if state.mirror_differs(number) {
         // The writer's and the mirror's files differ, and the user must choose which one to keep.
         Some("keeps its mirror and its size until you choose a node: see `disco status`")
-    } else if record?.comparison.is_some() {
+    } else if record.is_some_and(|record| record.comparison.is_some()) {
         // The comparison is still pending or running.
         Some("keeps its mirror and its size until the two files are compared")
     } else {

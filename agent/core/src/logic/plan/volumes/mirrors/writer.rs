@@ -35,10 +35,10 @@ pub(super) fn next_for_writer(
     if has_useless_link(record, writer) {
         return Some(Next::Step(MirrorStep::Disconnect));
     }
-    // The record says that the writer may have lost acknowledged writes ("is doubted"), as after a
-    // disk failure. It must not continue until a user decides.
+    // The record says that the writer may have lost acknowledged writes, as after a disk failure.
+    // It must not continue until a user decides.
     if record.may_lack_writes {
-        return next_for_doubted_writer(writer);
+        return next_for_writer_that_may_lack_writes(writer);
     }
 
     // A writer that has rebooted is no longer DRBD's primary. It must not resume that role if the
@@ -52,7 +52,7 @@ pub(super) fn next_for_writer(
     if writer.lacks_file && record.mirror.is_some() {
         return Some(Next::Change(MirrorChange::Doubt));
     }
-    next_for_sound_writer(input, pair, writer)
+    next_for_writer_with_good_data(input, pair, writer)
 }
 
 /// Returns what to do about a writer that might lack acknowledged writes, for example after a disk
@@ -60,7 +60,7 @@ pub(super) fn next_for_writer(
 ///
 /// But if the writer is accepting writes right now, no other node can have newer data. So it
 /// continues without its mirror.
-fn next_for_doubted_writer(writer: &MirrorStatus) -> Option<Next> {
+fn next_for_writer_that_may_lack_writes(writer: &MirrorStatus) -> Option<Next> {
     writer.may_write().then_some(record_writing_alone(writer))
 }
 
@@ -124,7 +124,7 @@ fn has_useless_link(record: &MirrorRecord, writer: &MirrorStatus) -> bool {
 ///
 /// There are three cases: mirroring is being switched on for the volume, is being switched off, or
 /// is in normal operation.
-fn next_for_sound_writer(
+fn next_for_writer_with_good_data(
     input: &PlanInput,
     pair: &MirroredVolume,
     writer: &MirrorStatus,
@@ -136,12 +136,12 @@ fn next_for_sound_writer(
     let lacks_drbd_metadata = writer.disk == MirrorDisk::Missing;
 
     // Switching on: the node must first load the DRBD kernel module. If that has failed, postpone
-    // mirroring. Older releases cannot postpone, so keep trying until the upgrade is finished.
+    // mirroring. While some nodes run a release that cannot postpone, keep trying instead.
     let is_about_to_start = record.stage == MirrorStage::Starting && lacks_drbd_metadata;
     if is_about_to_start && writer.is_loaded == Some(false) {
         let failure = input.observed.mirrors.failure(pair.number, pair.volume.node, input.now.mono);
-        let gives_up = failure.is_some() && input.state.allows(kinds::POSTPONED_MIRRORS);
-        return Some(if gives_up {
+        let should_postpone = failure.is_some() && input.state.allows(kinds::POSTPONED_MIRRORS);
+        return Some(if should_postpone {
             Next::Change(MirrorChange::Postpone)
         } else {
             Next::Step(MirrorStep::Load)
