@@ -92,8 +92,8 @@ impl RaftNode {
     /// snapshot that the leader sent with `message`. The member keeps its id, term and vote.
     ///
     /// `incarnation` is an id that changes whenever this member restarts or gets new data. Returns
-    /// `None` if the message has another id, or is not from the current leader and term. Such a
-    /// message is late, and this member may have acknowledged newer entries since.
+    /// `None` if the message is for another incarnation, or is not from the current leader and
+    /// term. Such a message is late, and this member may have acknowledged newer entries since.
     pub(super) fn replacing_batch(
         &self,
         message: &Message,

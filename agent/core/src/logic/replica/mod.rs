@@ -568,13 +568,12 @@ impl Replica {
         // below can react to any change in their status.
         self.update_tasks();
 
-        // Call the due callbacks of the user's cluster.js. The result says whether their progress
-        // was proposed to the Raft log.
-        let has_saved_hooks = self.call_due_scripts();
+        // Call the due callbacks of the user's cluster.js.
+        let has_proposed_script_progress = self.call_due_scripts();
 
         // On the leader, compare the desired state with the actual one, propose commands and call
         // the cloud provider.
-        let has_proposed = self.lead() || has_saved_hooks;
+        let has_proposed = self.lead() || has_proposed_script_progress;
 
         // Tasks whose volumes can fail over need a lease, a time-limited permission to run. The
         // leader grants its own lease only once a majority has confirmed that it still leads.

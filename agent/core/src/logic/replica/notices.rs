@@ -58,14 +58,13 @@ impl Replica {
             )
         });
 
-        // If the last post has succeeded, update `posted`, the problems that the webhook knows of.
         self.monitors.outage.remember_last_post();
-        // The scheduler compares the current problems with `posted`. It returns a notice once a
-        // difference has lasted for a while.
-        let LeaderOutage { notices: scheduler, posted } = &mut self.monitors.outage;
+        // Compare the current problems with the `posted` ones, which the webhook knows of. A notice
+        // is due once a difference has lasted for a while.
+        let LeaderOutage { notices, posted } = &mut self.monitors.outage;
         let current_problems = problem.into_iter().collect();
-        scheduler.record_current_problems(current_problems, Some(posted), now);
-        if let Some((number, notice)) = scheduler.next(url, &self.state.name, Some(posted), now) {
+        notices.record_current_problems(current_problems, Some(posted), now);
+        if let Some((number, notice)) = notices.next(url, &self.state.name, Some(posted), now) {
             // The id's upper 32 bits stay 0, which marks the post as a notice about an outage.
             self.outbox.push(Effect::Notify { id: number.into(), notice });
         }

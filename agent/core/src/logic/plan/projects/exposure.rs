@@ -337,8 +337,8 @@ fn add_removed_secrets<'a>(
         return;
     }
 
-    // `declaration` also contains the deployed services that this apply leaves untouched. They
-    // still need their secrets.
+    // Even a full apply leaves some deployed services untouched, such as orphans. They still need
+    // their secrets.
     let untouched = declaration.services.iter().filter(|(name, _)| declaration.is_untouched(name));
     let still_used: BTreeSet<&str> = untouched.flat_map(|(_, spec)| spec.secrets()).collect();
     for (name, secret) in old_secrets {

@@ -238,19 +238,18 @@ impl Replica {
     pub(super) fn accept_next_keys(&mut self, received: Keyring) -> bool {
         // A node without a keyring has nowhere to add the new keys.
         let Some(keyring) = &self.config.keyring else { return false };
-        // `next` has the new CA's keys. If the leader has sent none, there is nothing to store.
-        let Some(next) = received.next else { return true };
-        // Compare them with the new `keys` that this node has stored earlier, if any.
-        match &keyring.next {
-            Some(keys) if *keys == next => return true,
-            Some(keys)
-                if keys.term > next.term || self.trust.must_keep_keys_of(&keys.ca, &self.state) =>
-            {
+        // A keyring's `next` has the new CA's keys. Without any, there is nothing to store.
+        let Some(offered) = received.next else { return true };
+        if let Some(stored) = &keyring.next {
+            if *stored == offered {
+                return true;
+            }
+            let is_from_earlier_leader = stored.term > offered.term;
+            if is_from_earlier_leader || self.trust.must_keep_keys_of(&stored.ca, &self.state) {
                 return false;
             }
-            _ => {}
         }
-        let keyring = Keyring { next: Some(next), ..keyring.clone() };
+        let keyring = Keyring { next: Some(offered), ..keyring.clone() };
         self.outbox.save_keyring(Some(keyring.clone()));
         self.config.keyring = Some(keyring);
         true

@@ -442,9 +442,9 @@ impl Replica {
     /// Returns whether a Raft member that does not lead needs to send reports. Normally it does
     /// not, because its Raft messages show that it is alive.
     fn follower_wants_to_report(&self, consensus: &RaftNode) -> bool {
-        // After a restart, a member checks whether its data is stale. While that check `is_asking`,
-        // it uses reports to ask the other nodes where their logs end. But it must first apply its
-        // whole stored log, because only then does the state list those nodes.
+        // After a restart, a member checks whether its data is stale. It sends reports to the other
+        // nodes, whose answers say where their logs end. But it must first apply its whole stored
+        // log, because only then does the state list those nodes.
         let restart_check = &self.monitors.stale_data_check;
         if restart_check.is_asking() {
             return self.applied.index() >= consensus.commit_index();
@@ -454,7 +454,8 @@ impl Replica {
             return true;
         }
 
-        // Raft may have just elected this node, before the daemon has taken up the leader's duties.
+        // A leader or a lone node has nobody to report to. Raft may have just elected this node,
+        // before the daemon has taken up the leader's duties.
         let is_only_node = self.state.nodes.len() == 1;
         if consensus.is_leader() || is_only_node {
             return false;

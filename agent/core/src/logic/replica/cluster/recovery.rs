@@ -64,12 +64,10 @@ impl Replica {
     /// Fails with the answer for the client if this node has no copy of the state, or if the
     /// cluster has a leader and so needs no recovery.
     fn missing_managers(&self) -> Result<RecoverView, Box<Answer>> {
-        let reason =
+        let message =
             "this node has no copy of the cluster's state, because it is a worker; ask a manager";
         let not_a_manager = || {
-            // `why` is the text for the user. The field `reason` is an optional structured form of
-            // it.
-            Box::new(Answer::Refused { code: "not_a_manager", why: reason.into(), reason: None })
+            Box::new(Answer::Refused { code: "not_a_manager", why: message.into(), reason: None })
         };
         // A node that has applied no entry, or is just joining or leaving the Raft group, has no
         // usable state either. It gets the same answer as a worker.

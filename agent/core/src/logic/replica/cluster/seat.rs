@@ -324,13 +324,12 @@ impl Replica {
         self.contact.heard_member(sender, self.now.mono);
         let Some(snapshot_data) = snapshot_data else { return consensus.step(sender, bytes) };
         // Raft installs an ordinary snapshot itself. But the leader also uses snapshots to repair a
-        // member whose state is wrong. For those, `step_snapshot` returns data that replaces
-        // everything on this node's disk.
+        // member whose state differs from the majority's. For those, `step_snapshot` returns data
+        // that replaces everything on this node's disk.
         //
-        // `data_id` identifies this node's present data, and changes with each restart or repair. A
-        // repair that was meant for an earlier id is ignored.
-        let data_id = self.monitors.state_comparison.data_id(&self.config);
-        let replacement = consensus.step_snapshot(sender, bytes, snapshot_data, data_id)?;
+        // `incarnation` changes with each restart or repair, so that a late repair is ignored.
+        let incarnation = self.monitors.state_comparison.data_id(&self.config);
+        let replacement = consensus.step_snapshot(sender, bytes, snapshot_data, incarnation)?;
         if let Some(batch) = replacement {
             self.replace_data(to, batch);
         }

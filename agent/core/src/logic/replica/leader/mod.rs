@@ -434,7 +434,7 @@ impl Replica {
                 .chain(self.state.boot_change(self.config.node, self.config.machine_boot))
                 // Update this node's address, CPU count, memory and supported log version.
                 .chain(own_update(&self.state, &self.config))
-                // Update its name and labels, and then the other facts in its record.
+                // Update its name, labels, architecture, host name, Docker and time zone.
                 .chain(own_description(&self.state, &self.config).command)
                 .chain(self.state.architecture_change(self.config.node, &self.config.architecture))
                 .chain(self.state.hostname_change(self.config.node, &self.config.hostname))
