@@ -25,7 +25,7 @@ use disco_model::{
     services::{
         container::Image,
         image::ImageView,
-        migration::{migrated_by, migration_name},
+        migration::{migration_name, service_of_migration_job},
         runner::{OldProcess, OldProcessCause},
         schedule::{Schedule, ScheduledRun},
         service::{ServiceSpec, service_of_one_off},
@@ -697,7 +697,7 @@ fn data_without_volume(spec: &ServiceSpec) -> Vec<String> {
 /// Returns the command that the status shows for the service `name`. Hides the arguments of a
 /// Compose service's migration, which may contain the values of variables.
 fn displayed_command(name: &str, spec: &ServiceSpec) -> Vec<String> {
-    let is_migration = migrated_by(name).is_some();
+    let is_migration = service_of_migration_job(name).is_some();
     if is_migration && spec.is_from_compose() {
         without_arguments(&spec.command)
     } else {

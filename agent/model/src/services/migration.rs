@@ -17,14 +17,16 @@ pub fn migration_name(service: &str) -> String {
 }
 
 /// The reverse of `migration_name`.
-pub fn migrated_by(job: &str) -> Option<&str> {
+pub fn service_of_migration_job(job: &str) -> Option<&str> {
     job.strip_suffix(SUFFIX)
 }
 
 /// Whether the task of this service runs nothing until a client brings a program, as `disco run`
 /// does.
 pub fn awaits_program(service: &str) -> bool {
-    service_of_one_off(service).is_some() && migrated_by(service).is_none() && !is_detached(service)
+    service_of_one_off(service).is_some()
+        && service_of_migration_job(service).is_none()
+        && !is_detached(service)
 }
 
 impl ServiceSpec {

@@ -9,7 +9,7 @@ use disco_model::{
         TASK_LOG_BYTES_MIN, TASK_LOGS_BYTES_MAX, TASK_LOGS_BYTES_MIN, TASK_LOGS_DISK_PART,
         TASK_LOGS_KEPT, TASK_LOGS_KEPT_MS,
     },
-    services::{migration::migrated_by, service::service_of_one_off},
+    services::{migration::service_of_migration_job, service::service_of_one_off},
 };
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -47,7 +47,7 @@ impl<'a> EndedLog<'a> {
     /// came from `disco run`. Each `disco run` is a separate one-off service, but all runs of one
     /// service are counted together.
     fn owner(&self) -> (&'a str, bool) {
-        let is_migration = migrated_by(self.service).is_some();
+        let is_migration = service_of_migration_job(self.service).is_some();
         match service_of_one_off(self.service) {
             Some(original_service) if !is_migration => (original_service, true),
             _ => (self.service, false),

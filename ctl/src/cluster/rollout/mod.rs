@@ -27,7 +27,7 @@ use disco_model::{
     projects::project::ProjectName,
     services::{
         condition::{Condition, Reason},
-        migration::migrated_by,
+        migration::service_of_migration_job,
         runner::FAILURE_PREFIX,
         service::service_of_one_off,
     },
@@ -365,12 +365,12 @@ async fn follow(
 /// cannot be read.
 async fn last_lines(client: &mut Client, service: &str, task: &str) -> Option<Vec<String>> {
     // Task ids have the form `SERVICE.NUMBER`. A database migration that precedes an update runs as
-    // a temporary service of its own, which `migrated_by` recognizes by its name. If the task is
+    // a temporary service of its own, which `service_of_migration_job` recognizes by its name. If the task is
     // such a migration, read that service's log instead.
     let migration_job = task
         .rsplit_once('.')
         .map(|(migration_job, _)| migration_job)
-        .filter(|migration_job| migrated_by(migration_job).is_some());
+        .filter(|migration_job| service_of_migration_job(migration_job).is_some());
     let service = migration_job.unwrap_or(service).into();
     // The service of a particular failed task may be gone already: the cluster removes a failed
     // migration, and also a service that a failed deploy has added.

@@ -164,10 +164,10 @@ fn a_stopped_service_follows_a_moved_folder_and_otherwise_keeps_its_tasks() {
             let stop =
                 Command::within(ProjectName::FIRST, ProjectChange::ServicesStop(names.clone()));
             let start = Command::within(ProjectName::FIRST, ProjectChange::ServicesStart(names));
-            assert!(!cluster.state.may_resume_with_folder(&start));
+            assert!(!cluster.state.may_start_service_with_bind_mount(&start));
             cluster.apply(stop);
             cluster.files = files;
-            assert!(cluster.state.may_resume_with_folder(&start));
+            assert!(cluster.state.may_start_service_with_bind_mount(&start));
             refresh(&mut cluster);
             cluster.apply(start);
             assert_eq!(cluster.spread("web")[0], spread[0], "before any plan: {mount}");

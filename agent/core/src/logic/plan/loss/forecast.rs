@@ -216,7 +216,7 @@ fn explain_outages<'a>(
             && (has_stopped || has_unique_files_on_each_node(tie))
         {
             outages.insert(name, Recovery::Never);
-            reasons.insert(name, before.explain_tie(tie));
+            reasons.insert(name, before.describe_placement_constraint(tie));
         } else if recovery == Some(Recovery::Never) {
             let reason = if has_leader { why_down(after, name) } else { NO_MAJORITY.into() };
             reasons.insert(name, reason);

@@ -101,7 +101,7 @@ fn describe_with_remedy(input: &PlanInput, constraint: &PlacementConstraint) -> 
         ConstraintKind::NamedNode => "remove `place.node` or `node.hostname`".into(),
         kind => kind.removal_hint(&constraint.name),
     };
-    let description = input.state.explain_tie(constraint);
+    let description = input.state.describe_placement_constraint(constraint);
     format!("{description} ({remedy})")
 }
 

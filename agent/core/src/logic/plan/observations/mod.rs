@@ -46,7 +46,7 @@ use disco_model::{
     },
     cluster::{condition::DiskCleanupStep, node::TaskUsers},
     command::Command,
-    services::{migration::migrated_by, service_record::Rollout, task::TaskState},
+    services::{migration::service_of_migration_job, service_record::Rollout, task::TaskState},
     volumes::volume::VolumeChange,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -684,7 +684,7 @@ impl LeaderObservations {
         });
         let is_any_backup_awaited = !state.awaited_volumes().is_empty();
         // A service's database migration runs as a temporary job, which is a service of its own.
-        let is_migration_job = |name: &String| migrated_by(name).is_some();
+        let is_migration_job = |name: &String| service_of_migration_job(name).is_some();
         let has_backups_or_migrations =
             is_any_backup_awaited || state.services.keys().any(is_migration_job);
 

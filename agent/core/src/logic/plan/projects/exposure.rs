@@ -454,7 +454,7 @@ fn why_node_is_ignored(state: &State, name: &str, spec: &ServiceSpec) -> Option<
         constraints.iter().find(|constraint| !constraint.nodes.contains(requested_node));
     let written_folder =
         constraints.iter().find(|constraint| constraint.kind == ConstraintKind::WrittenFolder);
-    Some(state.explain_tie_with_advice(excluding.or(written_folder)?))
+    Some(state.describe_constraint_with_advice(excluding.or(written_folder)?))
 }
 
 /// Warns of each path in a service's option `place.on_each_node` that has no effect.

@@ -12,7 +12,7 @@ use disco_model::{
     base::limits::EVENT_TEXT_BYTES_MAX,
     projects::project::ProjectName,
     services::{
-        migration::{Migration, migrated_by, migration_name},
+        migration::{Migration, migration_name, service_of_migration_job},
         service_record::{Rollout, ServiceRecord},
     },
 };
@@ -60,14 +60,15 @@ pub(super) fn reason_job_cannot_succeed(input: &PlanInput, job: &ServiceRecord) 
 /// update, which waits for the job.
 fn waits_for_its_own_update(state: &State, job: &ServiceRecord) -> bool {
     let awaited_service = state.service_filling_shared_volume(&job.name, job.spec());
-    let service_being_updated = migrated_by(&job.name);
+    let service_being_updated = service_of_migration_job(&job.name);
     awaited_service == service_being_updated
 }
 
 /// Returns whether a migration `job` can be removed. Its service must no longer be waiting for it,
 /// and the job must either have no task or be unable to go on.
 pub(in crate::logic::plan) fn can_remove_job(input: &PlanInput, job: &ServiceRecord) -> bool {
-    let service = migrated_by(&job.name).and_then(|name| input.state.services.get(name));
+    let service =
+        service_of_migration_job(&job.name).and_then(|name| input.state.services.get(name));
     service.and_then(|service| service.migration) != Some(Migration::Running)
         && (input.state.tasks_of(&job.name).next().is_none()
             || reason_job_cannot_succeed(input, job).is_some())

@@ -36,8 +36,8 @@ pub(super) fn reason_pinned_to_node(state: &State, task: &TaskRecord) -> Option<
     if let Some(constraint) = pinning_constraint(state, task) {
         // Describe the constraint (a "tie"). Except for volumes, add advice on how to lift it.
         return Some(match constraint.kind {
-            ConstraintKind::Volume => state.explain_tie(&constraint),
-            _ => state.explain_tie_with_advice(&constraint),
+            ConstraintKind::Volume => state.describe_placement_constraint(&constraint),
+            _ => state.describe_constraint_with_advice(&constraint),
         });
     }
 

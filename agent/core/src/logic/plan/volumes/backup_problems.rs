@@ -135,7 +135,7 @@ fn add_overdue_backups(input: &PlanInput, problems: &mut Vec<Problem>) {
         let runs_tasks_without_backups =
             |node| state.takes_tasks(node) && !state.takes_backups(node);
         let reason = match state.next_backup_location(name, volume) {
-            Some(location) if state.has_repository_for(volume, &location) => {
+            Some(location) if state.has_or_can_create_repository(volume, &location) => {
                 last_failure(input, volume)
             }
             Some(_) => Some(

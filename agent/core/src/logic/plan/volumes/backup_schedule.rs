@@ -77,7 +77,7 @@ fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Comma
     };
 
     let location = override_node.map_or(default_location, RepositoryLocation::Node);
-    if !state.has_repository_for(volume, &location) {
+    if !state.has_or_can_create_repository(volume, &location) {
         return None;
     }
     Some(Command::Volume(VolumeChange::Copy {

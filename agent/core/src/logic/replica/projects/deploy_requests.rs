@@ -19,7 +19,7 @@ use disco_model::{
     services::{
         docker::TAKEN_OVER_KEYS,
         image,
-        migration::migrated_by,
+        migration::service_of_migration_job,
         service::{ServiceSpec, service_of_one_off},
     },
     topic::CommandTopic,
@@ -176,7 +176,7 @@ fn remove_forbidden_oom_score(spec: &mut ServiceSpec, permissions: Option<Permis
 /// service's migrations does not count.
 fn is_one_off_service(name: &str) -> bool {
     let has_generated_name = service_of_one_off(name).is_some();
-    let is_migration_job = migrated_by(name).is_some();
+    let is_migration_job = service_of_migration_job(name).is_some();
     has_generated_name && !is_migration_job
 }
 

@@ -91,7 +91,7 @@ impl Replica {
 
         // The user may have moved a service's host folder while the service was stopped. Have the
         // nodes check their folders again while the client retries.
-        if self.state.may_resume_with_folder(&command)
+        if self.state.may_start_service_with_bind_mount(&command)
             && let Some(leading) = &mut self.leading
             && !leading.observed.host_paths.try_refresh(&self.state, self.now.mono)
         {

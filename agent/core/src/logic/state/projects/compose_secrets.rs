@@ -110,7 +110,7 @@ impl State {
         let sizes = other_secrets
             .map(|(_, record)| record.sealed.len())
             .chain(changes.set.values().map(|secret| secret.value.len()));
-        self.check_secret_bytes(sizes.sum())
+        self.check_total_secret_bytes(sizes.sum())
     }
 
     /// Whether replacing the `stored` secret by `incoming` would undo a `disco secret set`.

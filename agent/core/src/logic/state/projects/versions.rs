@@ -158,7 +158,7 @@ impl State {
         self.check_version_files(version)?;
         let secret_bytes =
             version.secrets.iter().flatten().map(|(_, secret)| secret.value.len()).sum();
-        self.check_secret_bytes(secret_bytes)
+        self.check_total_secret_bytes(secret_bytes)
             .map_err(|reason| CommandOutcome::refused("limit", reason))?;
         self.check_version_images(project, version)?;
         if let Some(commit) = &version.commit {

@@ -12,7 +12,7 @@ use disco_model::{
         condition::{Cause, Condition, Reason},
         halt::ManualStop,
         health::WaitCondition,
-        migration::{migrated_by, migration_name},
+        migration::{migration_name, service_of_migration_job},
         service::{RestartPolicy, is_detached, service_of_one_off},
         service_record::{Rollout, ServiceRecord},
         task::{TaskRecord, TaskState},
@@ -73,7 +73,7 @@ impl<'a> Assessor<'a> {
     /// Whether the service is a job, which is ready only once it has exited with code 0.
     pub(crate) fn is_job(&self, service: &ServiceRecord) -> bool {
         let can_end = service.spec().restart.policy != RestartPolicy::Always;
-        let is_migration = migrated_by(&service.name).is_some();
+        let is_migration = service_of_migration_job(&service.name).is_some();
         is_migration || (can_end && self.jobs.contains_key(&*service.name))
     }
 
@@ -189,7 +189,7 @@ impl<'a> Assessor<'a> {
             }
             // The dependency is a migration job (`update.before`). For a job, "ready" means ended,
             // so the cluster only has yet to record its result or to remove it.
-            Some(dependency) if migrated_by(&dependency.name).is_some() => {
+            Some(dependency) if service_of_migration_job(&dependency.name).is_some() => {
                 (Reason::Migrating, message)
             }
             // Nothing is under way that would end the wait. For example, the dependency does not
@@ -341,7 +341,7 @@ impl<'a> Assessor<'a> {
         }
         // Something else, such as a mounted folder or socket, restricts the service to a lost node.
         if let Some(constraint) = self.constraint_to_lost_node(service) {
-            let description_of_constraint = state.explain_tie(&constraint);
+            let description_of_constraint = state.describe_placement_constraint(&constraint);
             return Some((Reason::NodeLost, description_of_constraint));
         }
 
@@ -453,7 +453,7 @@ impl<'a> Assessor<'a> {
 
         // All tasks exist and are healthy. If this service is itself the temporary job that runs a
         // migration, or is another job, it has yet to exit.
-        let is_migration = migrated_by(&service.name).is_some();
+        let is_migration = service_of_migration_job(&service.name).is_some();
         if is_migration {
             (Reason::Migrating, String::new())
         } else if self.is_job(service) {

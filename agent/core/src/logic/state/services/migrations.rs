@@ -13,7 +13,7 @@ use disco_model::{
     base::{codec::fingerprint_of, limits::VERSIONS_KEPT},
     cluster::node::NodeState,
     services::{
-        migration::{Migration, migrated_by, migration_name},
+        migration::{Migration, migration_name, service_of_migration_job},
         service::ServiceSpec,
         service_record::{Rollout, ServiceRecord},
         task::{ProcessExit, TaskReport, TaskState},
@@ -136,7 +136,8 @@ impl State {
             report.state == TaskState::Exited && report.exit == Some(ProcessExit::Code(0));
         let finished_ms = self.allows(kinds::STACK_FAILOVER).then_some(self.stamp_ms);
 
-        if let Some(service) = migrated_by(job).and_then(|name| self.services.get_mut(name))
+        if let Some(service) =
+            service_of_migration_job(job).and_then(|name| self.services.get_mut(name))
             && service.migration == Some(Migration::Running)
             && has_succeeded
         {

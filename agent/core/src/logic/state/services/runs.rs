@@ -54,7 +54,7 @@ impl State {
         let stored_bytes: usize =
             self.secrets.iter().flatten().map(|(_, record)| record.sealed.len()).sum();
         let new_bytes: usize = secrets.values().map(|value| value.len()).sum();
-        if let Err(reason) = self.check_secret_bytes(stored_bytes + new_bytes) {
+        if let Err(reason) = self.check_total_secret_bytes(stored_bytes + new_bytes) {
             return CommandOutcome::refused("invalid", reason);
         }
 

@@ -92,7 +92,7 @@ impl State {
                     self.constraint_excluding_node(&service.name, service.spec(), to)
             {
                 // Describe the constraint, and what the user can do about it.
-                let reason = self.explain_tie_with_advice(&constraint);
+                let reason = self.describe_constraint_with_advice(&constraint);
                 return Some(format!(
                     "service {} cannot run on {node_name}: {reason}",
                     service.name

@@ -128,7 +128,7 @@ impl State {
 
     /// Returns the other projects whose backup location would change if the first project declared
     /// `first_options`, and their new location. The plan of an apply shows this to the user.
-    pub(crate) fn default_place_change(
+    pub(crate) fn inherited_location_change(
         &self,
         first_options: Option<&BackupOptions>,
     ) -> (Vec<String>, Option<BackupDestination>) {
@@ -150,7 +150,7 @@ impl State {
 
     /// Records who chose the project's backup location, and which projects use the default. Called
     /// before the version `set` takes effect. `has_plan` is true for an apply or a rollback, whose
-    /// plan has shown [`State::default_place_change`].
+    /// plan has shown [`State::inherited_location_change`].
     pub(in crate::logic::state) fn record_backup_location_choice(
         &mut self,
         project: &ProjectName,

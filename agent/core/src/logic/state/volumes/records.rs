@@ -138,7 +138,7 @@ impl State {
         let mut names = self
             .volumes_on(node)
             .chain(self.mirrors_on(node))
-            .chain(self.last_backups_on(node))
+            .chain(self.lost_volumes_backed_up_on(node))
             .chain(self.irreplaceable_backups_on(node).map(Repository::volume_name));
         names.next().is_some()
             || self.replaced_volumes_kept_on(node).next().is_some()
@@ -221,7 +221,7 @@ impl State {
             });
         }
         // The newest backup of a volume that still exists, but on a lost node.
-        let lost_volume = self.last_backups_on(node).next()?;
+        let lost_volume = self.lost_volumes_backed_up_on(node).next()?;
         Some(format!(
             "{name} has the newest backup of the volume {lost_volume}, whose node is lost"
         ))

@@ -176,7 +176,7 @@ impl State {
         // there, or room to create one. `plan_backup_to` then decides whether a failed backup stops
         // the update.
         Some(match self.backup_location_or_own_node(configured_location, volume) {
-            Some(location) if self.has_repository_for(volume, &location) => {
+            Some(location) if self.has_or_can_create_repository(volume, &location) => {
                 self.plan_backup_to(volume, &location)
             }
             _ => UpdateBackupPlan::NoLocation,

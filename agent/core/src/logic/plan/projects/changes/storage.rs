@@ -117,7 +117,7 @@ fn backup_destination_changes(
 
     // List the other projects whose default destination changes as a result.
     if project.is_first() {
-        let (projects, destination) = state.default_place_change(Some(after));
+        let (projects, destination) = state.inherited_location_change(Some(after));
         if !projects.is_empty() {
             let destination = destination.map(|destination| destination.to_string());
             changes.push(PlannedChange::DefaultPlaceChanged { projects, place: destination });

@@ -41,7 +41,7 @@ impl<'a> FreeCapacity<'a> {
             let fresh_report = observed.host_paths.content(node, path, observed.now);
             fresh_report.or(state.content_at(node, path))
         };
-        state.ties_by(service, spec, &content_at)
+        state.ties_from_reports(service, spec, &content_at)
     }
 
     /// Returns the node on which this round of scheduling has already placed a task that writes to
@@ -182,12 +182,12 @@ impl<'a> FreeCapacity<'a> {
             let is_met = retain_if_any_match(candidates, |node| constraint.nodes.contains(&node));
             if !is_met {
                 if constraint.kind != ConstraintKind::Folder {
-                    return Err(state.explain_tie_with_advice(constraint));
+                    return Err(state.describe_constraint_with_advice(constraint));
                 }
                 self.accept_emptied_folder(service, spec, constraint, candidates)?;
             }
             if candidates.len() < count_before {
-                error_suffix = format!("; {}", state.explain_tie(constraint));
+                error_suffix = format!("; {}", state.describe_placement_constraint(constraint));
             }
         }
         Ok(error_suffix)
@@ -218,7 +218,7 @@ impl<'a> FreeCapacity<'a> {
         // The user may have stopped the service, moved its files to another node, and started it
         // again. It should then not run without them.
         if state.may_have_moved(service, spec, &folder.name) {
-            let nodes_with_files_message = state.explain_tie(folder);
+            let nodes_with_files_message = state.describe_placement_constraint(folder);
             return Err(format!(
                 "{nodes_with_files_message}: let it run there, or bring the files back; \
                  `place.on_each_node` accepts the empty folder"

@@ -266,7 +266,7 @@ impl<'a> FreeCapacity<'a> {
 
         // The node must also have the bind mounts and devices that the service requires.
         if let Some(unmet_constraint) = &self.state.constraint_excluding_node(service, spec, node) {
-            return Err(self.state.explain_tie_with_advice(unmet_constraint));
+            return Err(self.state.describe_constraint_with_advice(unmet_constraint));
         }
         self.nodes.entry(node).and_modify(|capacity| capacity.reserve_resources(service, spec));
 

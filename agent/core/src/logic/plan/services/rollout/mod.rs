@@ -28,7 +28,7 @@ use disco_model::{
     cluster::node::{NodeRecord, NodeState},
     command::Command,
     services::{
-        migration::migrated_by,
+        migration::service_of_migration_job,
         service::{Replicas, ServiceSpec, service_of_one_off},
         service_record::{Rollout, ServiceRecord},
         task::TaskRecord,
@@ -178,8 +178,8 @@ fn plan_one_off(
     decisions: &mut Vec<Decision>,
     unplaced: &mut UnplacedReplicas,
 ) -> ControlFlow<()> {
-    // `migrated_by` returns the service whose migration this job runs, if it is such a job.
-    let is_migration = migrated_by(&service.name).is_some();
+    // `service_of_migration_job` returns the service whose migration this job runs, if it is such a job.
+    let is_migration = service_of_migration_job(&service.name).is_some();
     let can_be_removed = if is_migration {
         migrations::can_remove_job(input, service)
     } else {

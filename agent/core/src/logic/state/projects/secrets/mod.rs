@@ -248,7 +248,8 @@ impl State {
                 return Err(CommandOutcome::refused("limit", reason));
             }
         }
-        self.check_secret_bytes(bytes).map_err(|reason| CommandOutcome::refused("limit", reason))
+        self.check_total_secret_bytes(bytes)
+            .map_err(|reason| CommandOutcome::refused("limit", reason))
     }
 
     /// Whether a client may set a secret with this name. Besides valid names, this allows those of
@@ -317,11 +318,14 @@ impl State {
     /// Checks that `bytes` more bytes of encrypted secrets fit within the cluster's limit.
     pub(crate) fn check_room_for_secrets(&self, bytes: usize) -> Result<(), String> {
         let stored = self.secrets.iter().flatten().map(|(_, record)| record.sealed.len());
-        self.check_secret_bytes(stored.sum::<usize>() + bytes)
+        self.check_total_secret_bytes(stored.sum::<usize>() + bytes)
     }
 
     /// Checks `bytes`, the total size of all secrets, against the cluster's limit.
-    pub(in crate::logic::state) fn check_secret_bytes(&self, bytes: usize) -> Result<(), String> {
+    pub(in crate::logic::state) fn check_total_secret_bytes(
+        &self,
+        bytes: usize,
+    ) -> Result<(), String> {
         let max = self.capacity().secrets_bytes;
         if bytes <= max {
             return Ok(());

@@ -400,10 +400,10 @@ impl State {
     /// Whether `command` might start a stopped service whose placement depends on where the files
     /// of a bind mount are. A user may have moved those files during the stop. So if this is true,
     /// the leader gets fresh reports of the nodes' paths before it proposes the command.
-    pub fn may_resume_with_folder(&self, command: &Command) -> bool {
+    pub fn may_start_service_with_bind_mount(&self, command: &Command) -> bool {
         let project = match command {
             Command::Batch(commands) => {
-                return commands.iter().any(|part| self.may_resume_with_folder(part));
+                return commands.iter().any(|part| self.may_start_service_with_bind_mount(part));
             }
             Command::ServiceRestart(name) => ProjectName::from_full_name(name),
             // These deploy (`ModulesPut`) or roll back the cluster's default project.

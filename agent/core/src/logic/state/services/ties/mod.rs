@@ -52,7 +52,8 @@ impl State {
     /// volume or a mounted socket. A task needs a node that all firm ties allow; the other ties are
     /// preferences.
     pub(crate) fn ties(&self, service: &str, spec: &ServiceSpec) -> Vec<PlacementConstraint> {
-        let mut ties = self.ties_by(service, spec, &|node, path| self.content_at(node, path));
+        let mut ties =
+            self.ties_from_reports(service, spec, &|node, path| self.content_at(node, path));
         // Until the upgrade is finished, the state does not know which nodes have files.
         ties.retain(|tie| tie.kind == ConstraintKind::Volume || self.allows(kinds::TIES));
         ties
@@ -65,7 +66,7 @@ impl State {
     /// `report_of` returns a node's last report on a host path, such as whether there are files.
     /// The leader passes its own lookup, because it knows more reports than the replicated state
     /// does.
-    pub(crate) fn ties_by(
+    pub(crate) fn ties_from_reports(
         &self,
         service: &str,
         spec: &ServiceSpec,
@@ -277,7 +278,7 @@ impl State {
     }
 
     /// Describes a tie for users, like `it uses the network of n1, which is lost`.
-    pub(crate) fn explain_tie(&self, tie: &PlacementConstraint) -> String {
+    pub(crate) fn describe_placement_constraint(&self, tie: &PlacementConstraint) -> String {
         let text = |id: &NodeId| match self.nodes.get(id) {
             Some(node) if self.takes_tasks(node) => node.name.clone(),
             _ => self.describe_unavailable_node(*id),
@@ -288,7 +289,7 @@ impl State {
 
     /// Describes a placement constraint for users, followed by advice on how to let the service run
     /// on another node.
-    pub(crate) fn explain_tie_with_advice(&self, tie: &PlacementConstraint) -> String {
+    pub(crate) fn describe_constraint_with_advice(&self, tie: &PlacementConstraint) -> String {
         let advice = match tie.nodes[..] {
             // The usual advice includes renaming the old folder, which is impossible on a lost
             // node.
@@ -299,7 +300,7 @@ impl State {
             ),
             _ => tie.kind.removal_hint(&tie.name),
         };
-        format!("{}: {advice}", self.explain_tie(tie))
+        format!("{}: {advice}", self.describe_placement_constraint(tie))
     }
 
     /// If `service` is a temporary service, such as that of `disco run` or of a migration, returns

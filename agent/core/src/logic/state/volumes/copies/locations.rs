@@ -158,7 +158,7 @@ impl State {
 
     /// Returns the volumes whose own node is offline, and whose newest backup is stored on `node`.
     /// That backup may be all that is left of them, so `node` must not be removed.
-    pub(in crate::logic::state::volumes) fn last_backups_on(
+    pub(in crate::logic::state::volumes) fn lost_volumes_backed_up_on(
         &self,
         node: NodeId,
     ) -> impl Iterator<Item = &str> {

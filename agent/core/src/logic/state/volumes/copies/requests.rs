@@ -120,7 +120,7 @@ impl State {
             location
         };
 
-        if !self.has_repository_for(volume, &location) {
+        if !self.has_or_can_create_repository(volume, &location) {
             let repositories_max = self.capacity().repositories;
             let reason =
                 format!("there are backups in {repositories_max} places, the most a cluster keeps");
@@ -152,7 +152,7 @@ impl State {
         let Some(location) = self.backup_location_or_own_node(configured_location, volume) else {
             return;
         };
-        if !has_manual_request && self.has_repository_for(volume, &location) {
+        if !has_manual_request && self.has_or_can_create_repository(volume, &location) {
             let is_automatic = true;
             self.mark_backup_due(name, volume, location, is_automatic, group_position, round_ms);
         }
@@ -194,7 +194,7 @@ impl State {
 
     /// Whether `location` has a repository for the volume's next backup, or the limit allows
     /// creating one.
-    pub(crate) fn has_repository_for(
+    pub(crate) fn has_or_can_create_repository(
         &self,
         volume: &VolumeRecord,
         location: &RepositoryLocation,

@@ -148,7 +148,7 @@ impl State {
         // Repeat the original request. Volumes that are used together are backed up in a fixed
         // order, and `group_position` keeps this volume's turn.
         let Repository { location, is_automatic, group_position, .. } = damaged;
-        if self.has_repository_for(&volume, &location) {
+        if self.has_or_can_create_repository(&volume, &location) {
             // `None`: the retry is not part of a scheduled run.
             self.mark_backup_due(&name, &volume, location, is_automatic, group_position, None);
         }
