@@ -46,8 +46,8 @@ impl State {
     /// Begins to restore the volume `name` from `repository` into a new volume on `node`. Uses the
     /// backup that was made at `at_ms`, or by default the newest.
     ///
-    /// `restore_id` identifies this restore. The command that completes the restore must give the same
-    /// ID.
+    /// `restore_id` identifies this restore. The command that completes the restore must give the
+    /// same ID.
     ///
     /// `is_failover` is `Some(true)` if the restore replaces the volume of a lost node, and
     /// otherwise `None`. It is stored in that form.

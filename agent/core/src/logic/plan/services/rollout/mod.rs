@@ -178,7 +178,6 @@ fn plan_one_off(
     decisions: &mut Vec<Decision>,
     unplaced: &mut UnplacedReplicas,
 ) -> ControlFlow<()> {
-    // `service_of_migration_job` returns the service whose migration this job runs, if it is such a job.
     let is_migration = service_of_migration_job(&service.name).is_some();
     let can_be_removed = if is_migration {
         migrations::can_remove_job(input, service)
@@ -337,7 +336,8 @@ fn completed_version_to_revive(
     }
 
     // An update is only a restart if the service has been ready with the same spec before. After
-    // a failed restart the old version is no better, so keep trying the new one.
+    // a failed restart the old version is no better, so keep trying the new one. At this point, an
+    // update that is not waiting has failed.
     let is_restart = service.has_worked();
     let is_failed_restart = is_restart && !state.is_update_waiting(service);
     if is_failed_restart {

@@ -321,7 +321,7 @@ impl State {
 
         let mut comparable = Cow::Borrowed(next);
         // Keep the host name if the service goes from one replica to several or back, and the user
-        // has never set one. The rule is off until all nodes run a release that has it.
+        // has set one in neither spec. The rule is off until all nodes run a release that has it.
         if let Some(current) = self.services.get(name).map(ServiceRecord::spec)
             && self.allows(kinds::FEWER_INTERRUPTIONS)
             && next.is_from_compose()
