@@ -129,6 +129,7 @@ impl World {
                 .map(|_| format!("service {} is not removed", service.name));
             match remains.or_else(|| missing_of(state, service)) {
                 Some(_) if is_blocked(state, service) => *blocked += 1,
+                Some(_) if waits_for_blocked_peer(state, service) => *blocked += 1,
                 Some(missing) => return Some(missing),
                 None => {}
             }
@@ -201,6 +202,20 @@ fn is_blocked(state: &State, service: &ServiceRecord) -> bool {
     let steady = state.tasks_of(&service.name).all(|task| task.should_run && is_right(task));
     let too_many = state.tasks_of(&service.name).count() > desired(state, service);
     steady && !too_many && service.spec().replicas != Replicas::EveryNode && !has_room(None)
+}
+
+/// Whether the service's update waits for a likely member of its quorum, which is down because no
+/// node has room for its new version. The service's old tasks must keep running meanwhile.
+fn waits_for_blocked_peer(state: &State, service: &ServiceRecord) -> bool {
+    let is_running = |task: &&TaskRecord| task.last_report.state == TaskState::Running;
+    let running =
+        |service: &ServiceRecord| state.tasks_of(&service.name).filter(is_running).count();
+    let is_down_and_blocked = |peer: &ServiceRecord| {
+        peer.rollout == Rollout::InProgress && running(peer) == 0 && is_blocked(state, peer)
+    };
+    service.rollout == Rollout::InProgress
+        && running(service) == desired(state, service)
+        && state.quorum_peers(service).any(is_down_and_blocked)
 }
 
 /// Whether this node has room for one more copy of the service. The task `without` is treated as if
