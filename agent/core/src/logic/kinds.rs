@@ -206,6 +206,8 @@ pub const RESTARTS_WITH_FILES: u32 = 12;
 pub const REPLACED_NODES: u32 = 13;
 /// Every leader requests public addresses if the launch parameters say so.
 pub const PUBLIC_ADDRESSES: u32 = 13;
+/// The leader lets the `disco run` of a deploy certificate change the planned host name.
+pub const RUN_HOST_NAMES: u32 = 13;
 /// A failover restarts the services that were deployed after the backup of their database.
 pub(crate) const FAILOVER_RESTARTS: u32 = 13;
 

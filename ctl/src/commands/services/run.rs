@@ -33,6 +33,7 @@ use crate::{
         text::plain,
     },
 };
+use disco_core::logic::kinds;
 use disco_model::{
     base::codec,
     projects::project::ProjectName,
@@ -90,7 +91,7 @@ pub async fn run(
     // Use the folder's current declaration of the service if possible, and otherwise the deployed
     // one.
     let intent = Intent::new(Command::Run, Caller::detect(args.yes));
-    let attempt = async || task_from_folder(&mut session, &service, &args, intent).await;
+    let attempt = async || task_from_folder(&mut session, &status, &service, &args, intent).await;
     let run = retry_while_stale(out, attempt).await?;
     let reply = match run {
         Some(run) => session.client.change(&project, Change::Run(run)).await,
@@ -128,6 +129,7 @@ pub async fn run(
 /// instead, as for a cluster.js service without flags.
 async fn task_from_folder(
     session: &mut ClusterSession,
+    status: &v1::Status,
     service: &str,
     args: &RunArgs,
     intent: Intent,
@@ -193,12 +195,16 @@ async fn task_from_folder(
 
     // Take the service's spec from the plan, and apply the command's flags to it.
     let spec = plan.reply.chosen.get(service).and_then(|bytes| codec::decode(bytes).ok());
-    let spec: ServiceSpec = spec.ok_or_else(|| {
+    let mut spec: ServiceSpec = spec.ok_or_else(|| {
         Failure::negative("cannot read the plan")
             .hint("use a `disco` that is as new as the cluster")
     })?;
 
-    build_task(&session.context, &project, service, spec, args, &draft).map(Some)
+    // The leader of an earlier release would refuse this change if the login is that of a CI job.
+    if status.kinds_allowed >= kinds::RUN_HOST_NAMES {
+        remove_default_host_name(&mut spec, &draft.modules, &project.short_name(service));
+    }
+    build_task(&session.context, service, spec, args, &draft).map(Some)
 }
 
 /// Turns the flags for mounts and ports into overrides of the Compose file.
@@ -245,25 +251,25 @@ fn uses_compose(context: &Context) -> bool {
     context.call.project.is_some() || (Modules::are_there(context) && imports_compose_files())
 }
 
+/// Removes the host name from the `spec` of a run of `service`, unless the Compose file sets it.
+///
+/// A container resolves its own host name to itself. If the run were named after the service,
+/// `psql -h db` in a run of `db` would not reach the running service.
+fn remove_default_host_name(spec: &mut ServiceSpec, modules: &Modules, service: &str) {
+    if let Some(container) = &mut spec.container {
+        container.hostname.take_if(|host_name| is_default_host_name(modules, service, host_name));
+    }
+}
+
 /// Builds the request for the one-off task from the planned `spec` of `service`, the command's
 /// flags, and the secrets in `draft`.
 fn build_task(
     context: &Context,
-    project: &ProjectName,
     service: &str,
     mut spec: ServiceSpec,
     args: &RunArgs,
     draft: &Draft,
 ) -> Result<v1::RunTask, Failure> {
-    // A container resolves its own host name to itself. If the run were named after the service,
-    // `psql -h db` in a run of `db` would not reach the running service.
-    if let Some(container) = &mut spec.container
-        && let Some(host_name) = &container.hostname
-        && is_default_host_name(&draft.modules, &project.short_name(service), host_name)
-    {
-        container.hostname = None;
-    }
-
     let env = exec::variables(context, &args.changes.env)?;
     // The run gets private copies of its secrets, under new names, so that the service's regular
     // tasks keep their values. `renamed` maps each original name to its copy.

@@ -163,6 +163,9 @@ fn a_run_of_a_certificate_differs_from_its_plan_only_in_harmless_flags() {
         let why = run(spec);
         assert!(why.contains(reason), "{reason}: {why}");
     }
+    let mut renamed = planned.clone();
+    renamed.container.as_mut().expect("a container").hostname = Some("other".into());
+    assert_eq!(run(renamed), "");
     assert_eq!(
         run(ServiceSpec { user: Some("root".into()), cwd: Some("/".into()), ..planned }),
         ""

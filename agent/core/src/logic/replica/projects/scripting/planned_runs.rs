@@ -46,8 +46,8 @@ impl Replica {
     }
 }
 
-/// Returns `spec` without the fields that the client may change after the plan, such as the command
-/// and the environment, so that the rest can be compared with the planned spec.
+/// Returns `spec` without the fields that the client may change after the plan, such as the
+/// command, the environment and the host name, so that the rest can be compared with the plan.
 ///
 /// `privileged` and the names of secrets are cleared too. That is safe, because the leader checks
 /// them separately when it authorizes the request to run the spec.
@@ -64,6 +64,7 @@ fn without_fields_set_by_flags(spec: &ServiceSpec) -> ServiceSpec {
 
     if let Some(container) = &mut spec.container {
         container.entrypoint = None;
+        container.hostname = None;
         container.privileged = false;
         for content in container.files.values_mut() {
             if let TextOrSecret::Secret(name) = content {
