@@ -14,6 +14,8 @@ from rig.world import MACHINE, execute, programs
 from ship_deploy import follow, reaches, state
 
 MARKER = "k3Vq9xWm27LpZr"
+# How the messages of `disco` show a URL whose password is the marker. Only the logs themselves have the password.
+HIDDEN_URL = "db://app:[hidden]@db"
 
 HOOKS = """
 cluster.stack(app);
@@ -131,7 +133,7 @@ def no_failure_carries_a_secret_out_of_the_logs(s: Ship) -> None:
     s.files({".env": f"PASSWORD={MARKER}\n"})
     write_stack(s, s, f"{environment}, volumes: ['data:/data']", body, "volumes: { data: }")
     s.disco("apply", "--yes")
-    says(s.refused("hook", "run", "chore"), MARKER)
+    says(s.refused("hook", "run", "chore"), f"cannot reach {HIDDEN_URL}")
     says(s.refused("volume", "backup", f"{s.project}-data"), "exit code 3")
     for log in ("cluster.js", "web"):
         becomes(f"the log of {log}", lambda log=log: MARKER in s.disco("logs", log))
@@ -148,7 +150,7 @@ def no_failure_carries_a_secret_out_of_the_logs(s: Ship) -> None:
     health = "healthcheck: { test: 'echo cannot get $$URL; exit 4', interval: 1s, retries: 1 }, x-disco: { update: { deadline: 10s } }"
     write_stack(sick, sick, f"{environment}, {health}")
     write_stack(typo, typo, "command: ['redis-server --requirepass ${PASSWORD}'], restart: always")
-    for project, shown in ((sick, f"failed health check: cannot get db://app:{MARKER}"), (typo, '`secret("')):
+    for project, shown in ((sick, f"failed health check: cannot get {HIDDEN_URL}"), (typo, '`secret("')):
         project.files({".env": f"PASSWORD={MARKER}\n"})
         says(project.refused("apply", "--yes"), shown)
 
@@ -160,7 +162,7 @@ def no_failure_carries_a_secret_out_of_the_logs(s: Ship) -> None:
     follow(git, repo, 'env: { PASSWORD: secret("marker") }')
     reaches(git, "failed", commit)
     says(state(git)["failed"]["log"], MARKER)
-    says(log_in(git, "ci", "--deploy", git.project).refused("deploy", "--project", git.project), MARKER)
+    says(log_in(git, "ci", "--deploy", git.project).refused("deploy", "--project", git.project), HIDDEN_URL)
 
     check("exit code 3", "exit code 4", "is in none", commit[:12])
 
