@@ -14,7 +14,7 @@ from rig.world import MACHINE, execute, programs
 from ship_deploy import follow, reaches, state
 
 MARKER = "k3Vq9xWm27LpZr"
-# How the messages of `disco` show a URL whose password is the marker. Only the logs themselves have the password.
+# How the messages of `disco` show a URL whose password is the marker. Only `disco logs` shows the password.
 HIDDEN_URL = "db://app:[hidden]@db"
 
 HOOKS = """
@@ -161,7 +161,7 @@ def no_failure_carries_a_secret_out_of_the_logs(s: Ship) -> None:
     git.secret("marker", MARKER)
     follow(git, repo, 'env: { PASSWORD: secret("marker") }')
     reaches(git, "failed", commit)
-    says(state(git)["failed"]["log"], MARKER)
+    says(state(git)["failed"]["log"], HIDDEN_URL)
     says(log_in(git, "ci", "--deploy", git.project).refused("deploy", "--project", git.project), HIDDEN_URL)
 
     check("exit code 3", "exit code 4", "is in none", commit[:12])
