@@ -328,6 +328,7 @@ RULES: dict[str, dict[str, Rule]] = {
         "size:": Rule(beside=DB, then=HAS_ROW),
         "volume move": Rule(before="disco volume ls | grep '^data  *n2' || disco volume move data n2 --yes", then=HAS_ROW),
         "nfs:": Rule("planned", "needs a kernel with NFS; the test program `machine` boots one, and mounts such shares"),
+        "notes/deleted": Rule("elsewhere", "folders"),
         "./site": Rule(files={"site/index.html": "", "nginx.conf": "", "data/seed": ""}),
     },
     "docs/reference/monitoring.md": {
