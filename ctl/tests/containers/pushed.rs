@@ -498,10 +498,9 @@ fn data_is_imported_given_up_and_brought_back() {
         let (code, said) = import(name, from);
         assert!(code != Some(0) && said.contains(why), "{name} {from}: {said}");
     }
-    assert!(
-        !project.ok(&["volume", "ls", "--json"]).contains("\"more\""),
-        "an interrupted import must leave nothing behind"
-    );
+    // The leader learns of the interruption only after the command has exited.
+    let is_gone = || !project.ok(&["volume", "ls", "--json"]).contains("\"more\"");
+    wait_until(SOON, "an interrupted import to leave nothing behind", is_gone, || project.tell());
     assert_eq!(import("more", "docker:old").0, Some(0));
     assert_eq!(inspect("more")["files"], 4);
     let removed = fs::read_to_string(folder.path().join("docker.removed")).expect("it was used");
