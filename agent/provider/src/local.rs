@@ -174,7 +174,7 @@ impl LocalProvider {
     fn stop_daemon_and_tasks(&self, folder: &InstanceFolder) -> Result<(), ProviderError> {
         let process = self.process_of(folder)?;
         let this_process = process.as_ref().filter(|process| process.is_ours());
-        let other_process = process.as_ref().filter(|_| this_process.is_none());
+        let other_process = if this_process.is_none() { process.as_ref() } else { None };
 
         // Stop the daemon and wait for its exit, so that it cannot start another task.
         if let Some(process) = other_process {

@@ -61,7 +61,7 @@ fn summary(service: &Service, name: Option<String>) -> Result<ServiceImage, Stri
     let has_own_build = service.get("build").is_some();
     Ok(ServiceImage {
         service: full_name(service.shared.stack, service.name),
-        build: service.options.get("build").filter(|_| has_own_build).cloned(),
+        build: if has_own_build { service.options.get("build").cloned() } else { None },
         prefers_registry_image: prefers_registry && name.is_some(),
         // `pull_policy: build` rebuilds the image even if it exists.
         is_always_built: service
