@@ -272,7 +272,7 @@ fn is_worth_recording(state: &State, path: &str, copies: &BTreeMap<NodeId, Folde
         let has_status_changed = old.needed != new.needed || old.was_used != new.was_used;
 
         // A new size does matter if another copy has the same one, as when two copies have both
-        // grown to 6 GB. If they differ later, the record shows that one has fallen behind.
+        // grown to 6 GB. If they differ later, the record shows which copy is outdated.
         let matches_another_copy = copies.values().filter(|it| it.size == new.size).count() > 1;
         let has_new_shared_size = matches_another_copy && old.size != new.size;
         is_first_measurement || has_status_changed || has_new_shared_size

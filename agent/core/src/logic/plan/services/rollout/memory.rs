@@ -81,7 +81,7 @@ impl<'a> ServicePlan<'a> {
     }
 
     /// Returns whether the user may have explicitly chosen `start-first`. Earlier releases
-    /// did not record that, so assume it for a project that one of them has deployed.
+    /// did not record that, so assume it for a project that such a release has deployed.
     fn user_may_insist_on_start_first(&self) -> bool {
         let script = self.input.state.script_of(&ProjectName::from_full_name(&self.service.name));
         let is_from_earlier_release = match script.and_then(|script| script.deployed()) {

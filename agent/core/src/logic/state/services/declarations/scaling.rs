@@ -82,7 +82,7 @@ fn check_several_replicas(name: &str, spec: &ServiceSpec) -> Result<(), String> 
         && let Some(volume) = spec.stateful_mounts().next()
     {
         // Disco creates a volume for each `VOLUME` line of the image by default. The user may not
-        // need that one, so say how to avoid it.
+        // need that volume, so say how to avoid it.
         let mounts = spec.container.iter().flat_map(|container| &container.mounts);
         let is_from_image = mounts
             .filter(|mount| mount.source.volume() == Some(volume))

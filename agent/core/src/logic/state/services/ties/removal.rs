@@ -123,7 +123,7 @@ impl State {
     /// because the node `other` stays in the cluster and has an equally good copy.
     ///
     /// Users copy such folders between nodes by hand, so copies can be unfinished. One of them
-    /// counts as the original, and a copy is *complete* if it matches that one.
+    /// counts as the original, and a copy is *complete* if it matches the original.
     fn has_equally_good_copy(&self, other: &NodeRecord, leaving: &NodeRecord, path: &str) -> bool {
         let has_files = self.content_at(other.id, path).is_some_and(|it| it.has_files);
         if other.id == leaving.id || !self.stays(other) || !has_files {
