@@ -77,7 +77,7 @@ fn an_unknown_word_is_named_with_the_most_similar_known_one() {
             "`soon` is neither an age nor a time",
             "write 5m or 1h, 14:30, 2026-12-22, or '2026-12-22 14:30'",
         ),
-        ("logs web --tail 0", "`0` is not a number of lines", "give a whole number, 1 or more"),
+        ("logs web --tail x", "`x` is not a number of lines", "give a whole number, or `all`"),
         ("services", "there is no command `services`", "did you mean `disco service ls`?"),
         ("token create --role king", "`--role` cannot be `king`", "it is one of: manager, worker"),
         ("token create", "`disco token create` needs --role", "it is one of: manager, worker"),

@@ -526,10 +526,9 @@ fn top(words: &ParsedArguments) -> Result<Command, Failure> {
 fn logs(words: &ParsedArguments) -> Result<Command, Failure> {
     let since = words.value("since").map(units::since).transpose()?;
     let tail = words.value("tail").filter(|text| *text != "all").map(|text| {
-        let lines = text.parse::<u32>().ok().filter(|n| *n > 0);
-        lines.ok_or_else(|| {
+        text.parse::<u32>().map_err(|_| {
             Failure::error(format!("`{text}` is not a number of lines"))
-                .hint("give a whole number, 1 or more")
+                .hint("give a whole number, or `all`")
         })
     });
     let wanted = LogsArgs {
@@ -623,6 +622,7 @@ mod tests {
                     ..web()
                 }),
             ),
+            ("logs web --tail 0", Command::Logs(LogsArgs { tail: Some(0), ..web() })),
             ("logs web --requests", Command::Logs(LogsArgs { requests: true, ..web() })),
             (
                 "logs web --since 1h30m --until 1970-01-01T02:00:01+02:00",

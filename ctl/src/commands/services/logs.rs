@@ -57,11 +57,13 @@ fn logs_request(project: &ProjectName, args: &LogsArgs, now_ms: u64) -> v1::Logs
     // `--task` is a number (`3`) or a name (`web.3`). Only a name needs the project as a prefix.
     let full_name =
         |task: String| if task.parse::<u64>().is_ok() { task } else { project.full_name(&task) };
+    // To a node, a `tail` of 0 means all lines. So `--tail 0` asks for the lines from now on.
+    let earliest_ms = if args.tail == Some(0) { now_ms } else { 0 };
     v1::LogsRequest {
         service: project.full_name(&args.service),
         task: args.task.clone().map(full_name).unwrap_or_default(),
         follow: args.follow,
-        since_ms: args.since.map_or(0, |since| since.at_ms(now_ms)),
+        since_ms: args.since.map_or(0, |since| since.at_ms(now_ms)).max(earliest_ms),
         tail: args.tail.unwrap_or(0),
         requests: args.requests,
         // The caller sets this if it finds that the service no longer exists.
@@ -703,6 +705,15 @@ mod tests {
             text: b"hello".into(),
             end,
             ..Default::default()
+        }
+    }
+
+    #[test]
+    fn a_tail_of_zero_asks_only_for_new_lines() {
+        for (tail, since_ms) in [(None, 0), (Some(1), 0), (Some(0), 7000)] {
+            let args = LogsArgs { follow: true, tail, ..wanted(None) };
+            let request = logs_request(&ProjectName::FIRST, &args, 7000);
+            assert_eq!(request.since_ms, since_ms, "{tail:?}");
         }
     }
 
