@@ -254,23 +254,18 @@ impl Move<'_> {
         copies: &[VolumeTransfer<'_>],
     ) -> Result<Vec<(String, String)>, Failure> {
         let mut lines = Vec::new();
-        let (to_paths, mut to_volumes): (Vec<_>, Vec<_>) =
+        let (to_paths, to_volumes): (Vec<_>, Vec<_>) =
             copies.iter().partition(|copy| copy.to.starts_with('/'));
 
-        // Each Docker volume is backed up before it is overwritten. If an interrupted attempt has
-        // already made a volume's backup, leave that volume out of the estimate.
-        let finished_backups = &record.saved;
-        to_volumes.retain(|copy| {
-            copy.backup_volume.as_ref().is_some_and(|backup| !finished_backups.contains(backup))
-        });
         let names = Vec::from_iter(to_volumes.iter().map(|copy| copy.to.as_str()));
         let (old_sizes, free_bytes) = docker::sizes(&self.host, &names).await?;
         let mut needed = 0;
         for (copy, old_size) in to_volumes.iter().zip(old_sizes) {
-            // The backup first duplicates the old files, and then the new files replace the
-            // originals. So at its peak, disk usage has grown by the larger of the two sizes.
             let new_size = docker::archive_size(&self.host, copy.from).await?;
-            needed += new_size.max(old_size);
+            // An interrupted attempt may have made the volume's backup already.
+            let needs_backup =
+                copy.backup_volume.as_ref().is_some_and(|backup| !record.saved.contains(backup));
+            needed += peak_growth(old_size, new_size, needs_backup);
         }
         if needed > 0 {
             lines.push(check_room(needed, free_bytes, "Docker")?);
@@ -331,5 +326,28 @@ impl Move<'_> {
             return Err(Failure::negative("another command has started the services again"));
         }
         Ok(())
+    }
+}
+
+/// Returns by how many bytes disk usage grows at most, while the `old_size` bytes in a volume of
+/// Docker are replaced with `new_size` bytes.
+fn peak_growth(old_size: u64, new_size: u64, needs_backup: bool) -> u64 {
+    // The backup duplicates the old files. The originals are then deleted, before the new files
+    // are written.
+    let backup_size = if needs_backup { old_size } else { 0 };
+    backup_size + new_size.saturating_sub(old_size)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_that_is_already_backed_up_still_needs_space_to_grow() {
+        for (old_size, new_size, needs_backup, growth) in
+            [(3, 10, true, 10), (10, 3, true, 10), (3, 10, false, 7), (10, 3, false, 0)]
+        {
+            assert_eq!(peak_growth(old_size, new_size, needs_backup), growth);
+        }
     }
 }
