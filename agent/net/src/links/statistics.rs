@@ -122,11 +122,16 @@ impl ProxyStatistics {
         combined.add_declared_links(setting);
         if let Some(network) = &table.network {
             combined.add_routed_connections(network, setting.node, traffic);
-            for ((_, target), counts) in &mut combined.0 {
-                // Only services that are not proxied depend on the packet tunnels.
-                if let Some(target_service) = network.services.get(target)
-                    && !target_service.is_proxied
-                {
+            for (link, counts) in &mut combined.0 {
+                let (_, target) = link;
+                let Some(target_service) = network.services.get(target) else { continue };
+                if target_service.is_proxied {
+                    // The kernel's counters may date from when the service was still routed. They
+                    // must not hide a failure that the proxy sees now.
+                    let proxy_failing_since = self.0.get(link).and_then(|own| own.failing_since);
+                    counts.failing_since = proxy_failing_since.or(counts.failing_since);
+                } else {
+                    // Only services that are not proxied depend on the packet tunnels.
                     counts.add_tunnel_failures(target, target_service, &failure_of);
                 }
             }
@@ -286,6 +291,33 @@ impl Counts {
         if failed.len() == service.backends.len() {
             let all_failing_since = failed.iter().map(|(_, failure)| failure.since).max();
             self.failing_since = self.failing_since.or(all_failing_since);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn routed_traffic_clears_a_failure_of_the_proxy_only_if_the_target_is_routed() {
+        let block = Ipv4Address(0x0a00_0000).block();
+        let traffic = [ConnectionCounts { to: block, opened: 7, ..ConnectionCounts::default() }];
+        let mut statistics = ProxyStatistics::default();
+        let is_last = true;
+        statistics.record_failure(OUTSIDE_CLIENT, "web", "connection refused", is_last);
+
+        for is_proxied in [true, false] {
+            let web =
+                NetworkService { blocks: vec![block], is_proxied, ..NetworkService::default() };
+            let network = NetworkTable {
+                services: [("web".to_owned(), web)].into(),
+                ..NetworkTable::default()
+            };
+            let table = LinkTable { network: Some(network), ..LinkTable::default() };
+            let setting = LinksSettings { node: NodeId(1), host: String::new(), table };
+            let links = statistics.list(&setting, &traffic, |_| None);
+            assert_eq!((links[0].opened, links[0].failing_ms.is_some()), (7, is_proxied));
         }
     }
 }
