@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     storage,
-    storage::{BACKUP_LOCK, auxiliary_path, loop_volume, owners},
+    storage::{BACKUP_LOCK, auxiliary_path, loop_volume, open_lock_file, owners},
 };
 use disco_model::services::runner::VolumeAnswer;
 use disco_os::{
@@ -62,7 +62,7 @@ fn import_volume(volume: &Path, size: Option<u64>, daemon: &UnixStream) -> io::R
     // The child checks the free space through `disk`, which can be any open file on the node's
     // disk. A folder would give the child access to the other volumes, so use the volume's lock
     // file. Create that file, and then reopen it read-only.
-    let disk = File::create(auxiliary_path(volume, BACKUP_LOCK))
+    let disk = open_lock_file(&auxiliary_path(volume, BACKUP_LOCK))
         .and_then(|_| File::open(auxiliary_path(volume, BACKUP_LOCK)))?;
     // `path` is where the data goes: `volume` itself, or for a volume with a size limit, a folder
     // in its mounted file system.

@@ -15,7 +15,8 @@ use crate::{
     copies::process::{PAUSE, RESUME, YES, enter_group},
     error::{RunnerError, cannot},
     storage::{
-        BACKUP_LOCK, VERIFICATION_JOURNAL, auxiliary_path, loop_volume, measure_volume, owners,
+        VERIFICATION_JOURNAL, auxiliary_path, loop_volume, measure_volume, owners,
+        try_lock_for_backup,
     },
 };
 use disco_copies::{
@@ -36,7 +37,7 @@ use disco_os::{
 };
 use std::{
     ffi::OsString,
-    fs::{File, TryLockError},
+    fs::File,
     io::{self, Read, Write},
     os::{fd::AsFd, unix::net::UnixStream},
     path::{Path, PathBuf},
@@ -142,13 +143,9 @@ fn back_up_or_restore(
     let parent_folder = path.parent().ok_or("the volume has no folder")?;
 
     // Only one process at a time may work on a volume.
-    let lock =
-        File::create(auxiliary_path(path, BACKUP_LOCK)).map_err(cannot("lock the volume"))?;
-    match lock.try_lock() {
-        Ok(()) => {}
-        Err(TryLockError::WouldBlock) => return Ok(BackupOutcome::Busy),
-        Err(TryLockError::Error(error)) => return Err(cannot("lock the volume")(error)),
-    }
+    let Some(lock) = try_lock_for_backup(path).map_err(cannot("lock the volume"))? else {
+        return Ok(BackupOutcome::Busy);
+    };
     repository.lock = Some(lock);
 
     let snapshot_to_restore = &order.snapshot_to_restore;

@@ -29,6 +29,8 @@ pub(crate) use inspection::check_present;
 pub(crate) use inspection::measure_volume;
 pub(crate) use paths::BACKUP_LOCK;
 pub use paths::delete;
-pub(crate) use paths::{SKIPPED_FILES_LIST, VERIFICATION_JOURNAL, auxiliary_path};
+pub(crate) use paths::{
+    SKIPPED_FILES_LIST, VERIFICATION_JOURNAL, auxiliary_path, open_lock_file, try_lock_for_backup,
+};
 pub use resize::prepare;
 pub(crate) use resize::{is_stop_requested, prepare_unfinished};

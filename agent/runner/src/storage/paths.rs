@@ -43,15 +43,33 @@ pub(crate) fn auxiliary_path(path: &Path, extension: &str) -> PathBuf {
     ))
 }
 
+/// Opens or creates a lock file without truncating it. A non-empty file is a request to the lock's
+/// holder (see [`ask_backup_to_stop`]), which other processes must not erase.
+pub(crate) fn open_lock_file(path: &Path) -> io::Result<File> {
+    File::options().create(true).truncate(false).write(true).open(path)
+}
+
 /// Opens a lock file and tries to lock it. The returned flag says whether this process got the
 /// lock.
 pub(crate) fn try_lock(path: &Path) -> io::Result<(File, bool)> {
-    let file = File::options().create(true).truncate(false).write(true).open(path)?;
+    let file = open_lock_file(path)?;
     match file.try_lock() {
         Ok(()) => Ok((file, true)),
         Err(TryLockError::WouldBlock) => Ok((file, false)),
         Err(TryLockError::Error(error)) => Err(error),
     }
+}
+
+/// Locks the volume at `path` for a backup or restore. Returns `None` if another process holds the
+/// lock.
+pub(crate) fn try_lock_for_backup(path: &Path) -> io::Result<Option<File>> {
+    let (lock_file, got_lock) = try_lock(&auxiliary_path(path, BACKUP_LOCK))?;
+    if !got_lock {
+        return Ok(None);
+    }
+    // Clear any request to stop that was meant for an earlier holder.
+    lock_file.set_len(0)?;
+    Ok(Some(lock_file))
 }
 
 /// Asks a running backup or restore of the volume at `path` to stop, because it may keep the volume
@@ -110,6 +128,23 @@ pub(crate) fn path_of_open_file(device: &File) -> io::Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::storage::is_stop_requested;
+
+    #[test]
+    fn a_request_to_stop_lasts_until_the_next_backup_gets_the_lock() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let path = folder.path().join("data.3");
+        let lock = || try_lock_for_backup(&path).expect("the disk works");
+
+        let running = lock().expect("the lock is free");
+        ask_backup_to_stop(&path).expect("the disk works");
+        assert!(lock().is_none());
+        assert!(is_stop_requested(&running));
+
+        // Unlock explicitly, because a child of another test may have inherited the descriptor.
+        running.unlock().expect("the lock is held");
+        assert!(!is_stop_requested(&lock().expect("the lock is free again")));
+    }
 
     #[test]
     fn deleting_a_volume_also_removes_what_interrupted_work_has_left() {

@@ -6,7 +6,7 @@ use crate::{
     archives::{transfer, unpack},
     container::{rootfs::root, users::ProcessUser},
     error::{RunnerError, cannot},
-    storage::{loop_volume, owners},
+    storage::{loop_volume, open_lock_file, owners},
 };
 use disco_model::volumes::files::FilesAction;
 use disco_os::{
@@ -50,13 +50,13 @@ fn carry_out(request: &CopyRequest, daemon: &UnixStream) -> io::Result<u64> {
     let lock_file = match &request.lock {
         None => None,
         Some(path) if request.work.action.writes() => {
-            let file = File::create(path)?;
+            let file = open_lock_file(path)?;
             file.lock()?;
             Some(file)
         }
         // Reading takes no lock, and opens the file only for the check below. It must also work if
         // a full disk prevents creating the file.
-        Some(path) => File::create(path).ok(),
+        Some(path) => open_lock_file(path).ok(),
     };
     let left_out = copy(request, daemon)?;
 

@@ -9,7 +9,7 @@ use crate::{
     container::{plan::RootPlan, volumes::copy},
     error::{RunnerError, cannot},
     layers,
-    storage::{BACKUP_LOCK, auxiliary_path, owners},
+    storage::{BACKUP_LOCK, auxiliary_path, open_lock_file, owners},
 };
 use disco_os::{folder, user_namespace::Owner};
 use rustix::{
@@ -52,7 +52,7 @@ fn convert(root: &RootPlan, is_selected: impl Fn(&Path) -> bool) -> io::Result<(
     for folder in root.keep_id.iter().flatten().map(Path::new) {
         if is_selected(folder) && !owners::is_converted(folder) {
             // A backup must not see half of the change.
-            let lock = File::create(auxiliary_path(folder, BACKUP_LOCK))?;
+            let lock = open_lock_file(&auxiliary_path(folder, BACKUP_LOCK))?;
             lock.lock()?;
             owners::convert(folder)?;
         }
