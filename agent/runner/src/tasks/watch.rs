@@ -304,7 +304,8 @@ impl WatchedTask {
     /// Then returns a stop request without `drains`, so that the signal is sent. If another event
     /// ends the wait earlier, returns that event.
     async fn drain(&mut self, process: &Async<ProcessHandle>, request: StopRequest) -> Event {
-        let end = Instant::now() + Duration::from_millis(request.timeout_ms);
+        let time_left = drain_time_left(self.task.stopping, request.timeout_ms, monotonic());
+        let end = Instant::now() + time_left;
         self.record_stop(
             &StopProgress { deadline: Some(end), ..StopProgress::default() },
             NO_SIGNAL_YET,
@@ -476,6 +477,17 @@ impl WatchedTask {
     }
 }
 
+/// Returns how long a task may still drain at the time `now` on CLOCK_MONOTONIC. A new drain gets
+/// `timeout_ms`. A drain that an earlier runner has begun keeps the deadline in its `record`.
+fn drain_time_left(record: Option<StopRecord>, timeout_ms: u64, now: Duration) -> Duration {
+    match record {
+        Some(StopRecord { signal: NO_SIGNAL_YET, deadline_ms }) => {
+            Duration::from_millis(deadline_ms).saturating_sub(now)
+        }
+        _ => Duration::from_millis(timeout_ms),
+    }
+}
+
 /// Runs blocking `work` on a helper thread. At most `BLOCKING_WORK_MAX` such calls run at once, and
 /// none starts while `pause_reaping` is in effect.
 async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
@@ -571,5 +583,20 @@ fn out_of_memory_message(cause: KillCause, limit: Option<u64>) -> String {
             "killed: the node's tasks together needed more than `memory` in its disco.toml".into()
         }
         KillCause::Machine | KillCause::Guard => "killed: the machine had no memory left".into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_runner_keeps_the_deadline_of_a_drain() {
+        let draining = Some(StopRecord { signal: NO_SIGNAL_YET, deadline_ms: 60_000 });
+        let seconds_left =
+            |record, now| drain_time_left(record, 10_000, Duration::from_secs(now)).as_secs();
+        assert_eq!(seconds_left(None, 57), 10);
+        assert_eq!(seconds_left(draining, 57), 3);
+        assert_eq!(seconds_left(draining, 61), 0);
     }
 }
