@@ -9,13 +9,14 @@ use crate::copied::{SOON, folder_of, noise, volumes, writing};
 use std::{
     fs,
     path::Path,
+    process::Child,
     thread::park_timeout,
     time::{Duration, Instant},
 };
 use testkit::{
     chance::{Chance, rounds},
     project::{Project, kill_together, text},
-    wait::wait_until,
+    wait::{BOUND, until, wait_until},
 };
 
 /// Searches all nodes for processes whose command line contains `word`. Returns the node's address
@@ -40,6 +41,30 @@ fn processes(project: &Project, word: &str) -> Vec<(String, u32)> {
         ))
     };
     named.filter_map(node).collect()
+}
+
+/// Waits until `command` has started its step number `step`, and returns the address of the node
+/// that runs the step. Each step runs in a new `__copy` process.
+///
+/// A restore takes a fraction of a second, so on a busy machine it can finish between two searches
+/// for its process. If the command succeeds unobserved, this returns the address of any node.
+fn await_step(project: &Project, command: &mut Child, step: usize) -> String {
+    let mut seen = Vec::new();
+    until("the copying process", BOUND, || {
+        seen.extend(processes(project, "__copy"));
+        seen.dedup();
+        let ended = command.try_wait().expect("the command was started");
+        match (seen.last(), ended) {
+            (Some((address, _)), _) if seen.len() >= step || ended.is_some() => {
+                Some(address.clone())
+            }
+            (None, Some(status)) => {
+                assert!(status.success(), "the command failed before the kill\n{}", project.tell());
+                project.addresses().pop()
+            }
+            _ => None,
+        }
+    })
 }
 
 fn lines(volume: &Path) -> String {
@@ -101,7 +126,7 @@ fn no_kill_during_a_copy_a_move_or_a_restore_damages_the_data() {
             .filter_map(|node| node["id"].as_str())
             .nth(chance.below(2) as usize)
             .expect("there are three nodes");
-        let (args, children): (&[&str], _) = match work {
+        let (args, step): (&[&str], _) = match work {
             "backup" => (&["volume", "backup", "data"], 1),
             "move" => (&["volume", "move", "data", other, "--yes"], 1 + chance.below(3) as usize),
             _ => {
@@ -110,18 +135,10 @@ fn no_kill_during_a_copy_a_move_or_a_restore_damages_the_data() {
             }
         };
 
-        // Each step of the operation runs in a new `__copy` process. Wait until the process of step
-        // number `children` has started, and kill the victim shortly afterwards.
+        // Kill the victim shortly after the chosen step has started.
         let began = Instant::now();
         let mut command = project.spawn(args);
-        let mut seen = Vec::new();
-        let has_begun = || {
-            seen.extend(processes(&project, "__copy"));
-            seen.dedup();
-            seen.len() >= children || command.try_wait().is_ok_and(|ended| ended.is_some())
-        };
-        wait_until(SOON, "the backup process", has_begun, || project.tell());
-        let (address, _) = seen.pop().expect("the work needs a process");
+        let address = await_step(&project, &mut command, step);
         let delay = Duration::from_millis(chance.below(600) >> chance.below(4));
         park_timeout(delay);
         let copying: Vec<u32> =
@@ -171,7 +188,7 @@ fn no_kill_during_a_copy_a_move_or_a_restore_damages_the_data() {
         let hit = !copying.is_empty();
         let took = began.elapsed();
         println!(
-            "{work}: killed the {victim} {delay:?} into step {children} (still copying: {hit}); \
+            "{work}: killed the {victim} {delay:?} into step {step} (still copying: {hit}); \
              success: {has_worked}; {took:.1?}"
         );
     }
