@@ -571,7 +571,7 @@ impl ChannelState {
             .keep_alive_interval(self.limits.ping_interval)
             .keep_alive_timeout(self.limits.ping_timeout)
             .keep_alive_while_idle(false)
-            .handshake(HyperIo(io))
+            .handshake(HyperIo::new(io))
             .await
             .map_err(|error| ended.cause.get().cloned().unwrap_or_else(|| explain(&error)))?;
 

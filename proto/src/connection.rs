@@ -14,7 +14,10 @@ use std::{
     time::Duration,
 };
 
-use futures_lite::{AsyncRead, AsyncWrite, future::or};
+use futures_lite::{
+    AsyncRead, AsyncWrite, FutureExt,
+    future::{Boxed, or},
+};
 use http_body_util::BodyExt;
 use tonic::{Status, body::Body, metadata::MetadataValue};
 use tower_service::Service;
@@ -24,7 +27,7 @@ use crate::{
     io::{HyperIo, SmolTimer, Spawner, with_timeout},
     is_between_nodes, is_streaming,
     limits::{Caller, CheckFreeMemory, FreeMemory, ServerLimits},
-    needs_no_certificate, takes_long, transfer,
+    needs_no_certificate, request_timeout, takes_long, transfer,
 };
 
 /// Limits on the memory that HTTP/2 may use for one connection.
@@ -88,7 +91,7 @@ pub(crate) async fn serve_connection<IO, S>(
             .max_header_list_size(http2.header_bytes_max)
             .keep_alive_interval(limits.ping_interval)
             .keep_alive_timeout(limits.ping_timeout)
-            .serve_connection(HyperIo(io), answerer)
+            .serve_connection(HyperIo::new(io), answerer)
     );
 
     // Each of these futures yields whether to shut the connection down gracefully.
@@ -215,14 +218,13 @@ impl<S: Service<http::Request<Body>> + Clone> Answerer<S> {
             return Answering { reply: Reply::Refused(refusal), timer: None, open: Some(open) };
         }
 
-        let timer = match is_streaming(request.uri().path()) {
+        let time_limit = match is_streaming(request.uri().path()) {
             true => None,
             // Some methods may take minutes, for example because they run a script.
-            false if takes_long(request.uri().path()) => {
-                Some(async_io::Timer::after(self.script_timeout))
-            }
-            false => Some(async_io::Timer::after(self.request_timeout)),
+            false if takes_long(request.uri().path()) => Some(self.script_timeout),
+            false => Some(self.request_timeout),
         };
+        let timer = time_limit.map(|limit| request_timeout(limit).boxed());
 
         request.extensions_mut().insert(self.caller.clone());
         // Through this handle, the service reports whether it knows the caller.
@@ -292,7 +294,7 @@ impl Refusal {
 /// A reply that is not ready yet, or a refusal.
 struct Answering<F> {
     reply: Reply<F>,
-    timer: Option<async_io::Timer>,
+    timer: Option<Boxed<()>>,
     open: Option<OpenRequest>,
 }
 
@@ -307,13 +309,13 @@ where
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
         let reply = match &mut this.reply {
-            Reply::Coming(reply) => Pin::new(reply).poll(cx),
+            Reply::Coming(reply) => reply.poll(cx),
             Reply::Refused(refusal) => Poll::Ready(Ok(refusal.status().into_http())),
         };
         let response = match reply {
             Poll::Ready(Ok(response)) => response,
-            Poll::Pending => match this.timer.as_mut().map(|timer| Pin::new(timer).poll(cx)) {
-                Some(Poll::Ready(_)) => {
+            Poll::Pending => match this.timer.as_mut().map(|timer| timer.poll(cx)) {
+                Some(Poll::Ready(())) => {
                     Status::deadline_exceeded("the request took too long").into_http()
                 }
                 _ => return Poll::Pending,

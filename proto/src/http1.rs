@@ -35,7 +35,7 @@ pub async fn serve_streams<F: Future<Output = Response<Chunks>>>(
     // An error concerns only this caller.
     let _ = Builder::new()
         .max_buf_size(HEAD_BYTES_MAX)
-        .serve_connection(HyperIo(stream), service)
+        .serve_connection(HyperIo::new(stream), service)
         .await;
 }
 
@@ -64,6 +64,6 @@ pub async fn serve<F>(
         .keep_alive(false)
         .half_close(true)
         .max_buf_size(HEAD_BYTES_MAX)
-        .serve_connection(HyperIo(stream), service)
+        .serve_connection(HyperIo::new(stream), service)
         .await;
 }

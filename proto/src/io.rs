@@ -13,8 +13,8 @@ use std::{
     future::Future,
     io,
     pin::Pin,
-    sync::Arc,
-    task::{Context, Poll, ready},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll, Wake, Waker, ready},
     time::{Duration, Instant},
 };
 
@@ -68,7 +68,41 @@ pub fn poll_read_scratch<S: AsyncRead + Unpin + ?Sized>(
 }
 
 /// Adapts a futures-style stream to hyper's traits.
-pub struct HyperIo<S>(pub S);
+///
+/// hyper tries to read each time that its task runs, which is several times for each request. After
+/// a read has found no data, this adapter skips further reads until the stream reports new data,
+/// because each attempt would cost a system call. If other code reads the stream too, the stream
+/// must wake the reader that it replaces, as async-io's sockets do.
+pub struct HyperIo<S> {
+    stream: S,
+    reader: Arc<WaitingReader>,
+}
+
+impl<S> HyperIo<S> {
+    pub fn new(stream: S) -> HyperIo<S> {
+        HyperIo { stream, reader: Arc::default() }
+    }
+}
+
+/// The task that waits for a stream to become readable, if there is one. The stream is given this
+/// as its waker, so a task that is still stored here has no new data to read.
+#[derive(Default)]
+struct WaitingReader(Mutex<Option<Waker>>);
+
+impl WaitingReader {
+    fn task(&self) -> MutexGuard<'_, Option<Waker>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Wake for WaitingReader {
+    fn wake(self: Arc<Self>) {
+        let task = self.task().take();
+        if let Some(task) = task {
+            task.wake();
+        }
+    }
+}
 
 impl<S: AsyncRead + Unpin> hyper::rt::Read for HyperIo<S> {
     fn poll_read(
@@ -76,10 +110,20 @@ impl<S: AsyncRead + Unpin> hyper::rt::Read for HyperIo<S> {
         cx: &mut Context<'_>,
         mut buf: hyper::rt::ReadBufCursor<'_>,
     ) -> Poll<io::Result<()>> {
+        // Store the task before reading, so that it is woken even if data arrives during the read.
+        let was_waiting = self.reader.task().replace(cx.waker().clone()).is_some();
+        if was_waiting {
+            return Poll::Pending;
+        }
+
+        let waker = Waker::from(self.reader.clone());
+        let cx = &mut Context::from_waker(&waker);
         let wanted = buf.remaining();
-        ready!(poll_read_scratch(&mut self.0, cx, wanted, |bytes| buf.put_slice(bytes)))
-            .map_err(readable_error)?;
-        Poll::Ready(Ok(()))
+        let read =
+            ready!(poll_read_scratch(&mut self.stream, cx, wanted, |bytes| buf.put_slice(bytes)));
+        // The read has finished, so the task is not waiting, and the next call must read again.
+        *self.reader.task() = None;
+        Poll::Ready(read.map(drop).map_err(readable_error))
     }
 }
 
@@ -89,15 +133,15 @@ impl<S: AsyncWrite + Unpin> hyper::rt::Write for HyperIo<S> {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, buf)
+        Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_close(cx)
+        Pin::new(&mut self.stream).poll_close(cx)
     }
 }
 
@@ -191,4 +235,72 @@ pub async fn with_timeout<F: Future>(limit: Duration, future: F) -> Option<F::Ou
         None
     })
     .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hyper::rt::{Read, ReadBuf};
+    use smol::channel::{Receiver, unbounded};
+    use std::{
+        pin::pin,
+        sync::atomic::{AtomicUsize, Ordering::SeqCst},
+    };
+
+    /// A stream of the bytes that are sent into a channel. It counts the attempts to read it.
+    struct CountedStream<'a> {
+        bytes: Pin<&'a mut Receiver<u8>>,
+        reads: usize,
+    }
+
+    impl AsyncRead for CountedStream<'_> {
+        fn poll_read(
+            mut self: Pin<&mut Self>,
+            cx: &mut Context<'_>,
+            buf: &mut [u8],
+        ) -> Poll<io::Result<usize>> {
+            self.reads += 1;
+            let byte = ready!(futures_lite::Stream::poll_next(self.bytes.as_mut(), cx));
+            Poll::Ready(Ok(byte.map(|byte| buf[0] = byte).map_or(0, |()| 1)))
+        }
+    }
+
+    #[derive(Default)]
+    struct WakeCount(AtomicUsize);
+
+    impl Wake for WakeCount {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, SeqCst);
+        }
+    }
+
+    fn read(io: &mut HyperIo<CountedStream>, task: &Arc<WakeCount>) -> Poll<Vec<u8>> {
+        let mut space = [0; 8];
+        let mut buf = ReadBuf::new(&mut space);
+        let waker = Waker::from(task.clone());
+        ready!(Pin::new(io).poll_read(&mut Context::from_waker(&waker), buf.unfilled()))
+            .expect("the stream does not fail");
+        Poll::Ready(buf.filled().to_vec())
+    }
+
+    #[test]
+    fn an_empty_stream_is_read_again_only_after_it_has_woken_the_newest_reader() {
+        let (sender, bytes) = unbounded();
+        let bytes = pin!(bytes);
+        let mut io = HyperIo::new(CountedStream { bytes, reads: 0 });
+        let (first, second) = (Arc::default(), Arc::default());
+        assert!(read(&mut io, &first).is_pending() && read(&mut io, &second).is_pending());
+        assert_eq!(io.stream.reads, 1);
+
+        sender.try_send(1).and(sender.try_send(2)).expect("the channel is open");
+        assert_eq!((first.0.load(SeqCst), second.0.load(SeqCst)), (0, 1));
+        assert_eq!(read(&mut io, &second), Poll::Ready(vec![1]));
+        assert_eq!(read(&mut io, &second), Poll::Ready(vec![2]));
+
+        // The end of the stream wakes the reader too.
+        assert!(read(&mut io, &second).is_pending());
+        drop(sender);
+        assert_eq!(second.0.load(SeqCst), 2);
+        assert_eq!(read(&mut io, &second), Poll::Ready(vec![]));
+    }
 }

@@ -27,6 +27,7 @@ mod limits;
 #[cfg(target_os = "linux")]
 pub mod pacing;
 mod plain;
+mod request_timeout;
 mod routes;
 mod server;
 mod source;
@@ -46,6 +47,7 @@ pub use limits::{
     Caller, CheckFreeMemory, CountPeers, FreeMemory, IdentifyCaller, ServerLimits, TakeLink,
 };
 pub use prost::Message;
+pub use request_timeout::request_timeout;
 pub use routes::Routes;
 pub use server::{Listener, serve};
 pub use source::SourceNetwork;

@@ -144,8 +144,12 @@ impl CallerVerifier {
         self.check_admin(&id, &identity.public_key, principal)
     }
 
-    /// Parses a certificate, or returns its content from the cache.
-    fn identity(&self, certificate: &Arc<[u8]>) -> Result<Identity, Refusal> {
+    /// Parses a certificate, or returns its content from the cache. Unlike `check`, this does not
+    /// decide whether the owner is accepted.
+    ///
+    /// # Errors
+    /// The certificate cannot be read.
+    pub fn identity(&self, certificate: &Arc<[u8]>) -> Result<Identity, Refusal> {
         let mut parsed = self.parsed.lock().expect("no holder of the lock panics");
         if let Some((_, identity)) = parsed.iter().find(|(cached, _)| cached == certificate) {
             return Ok(identity.clone());

@@ -110,7 +110,7 @@ async fn serve_one<H: Handler>(
     let _ = http1::Builder::new()
         .timer(SmolTimer)
         .header_read_timeout(HEADER_TIMEOUT)
-        .serve_connection(HyperIo(stream), service)
+        .serve_connection(HyperIo::new(stream), service)
         .await;
 }
 

@@ -181,7 +181,7 @@ impl Authorizer {
 
     /// The key of the caller's certificate, unless the caller is a node or has none.
     pub(crate) fn user_public_key<T>(&self, request: &Request<T>) -> Option<Vec<u8>> {
-        let identity = Identity::read(caller(request).certificate.as_ref()?).ok()?;
+        let identity = self.callers.identity(caller(request).certificate.as_ref()?).ok()?;
         (!matches!(identity.subject, Subject::Node(_))).then_some(identity.public_key)
     }
 

@@ -118,7 +118,9 @@ impl Api {
                 format!("this node is a worker; ask the leader, node {leader} at {address}"),
             ));
         }
-        self.forward_to(leader, &address, principal, sender, request).await
+        // The future is boxed because it is large. Otherwise each request would allocate space for
+        // it, including those that are never forwarded.
+        Box::pin(self.forward_to(leader, &address, principal, sender, request)).await
     }
 
     /// Answers a request that another manager forwarded.
@@ -189,7 +191,7 @@ impl Api {
         let answer = async { Ok(self.replica.ask(principal.clone(), request).await) };
         let timeout = Duration::from_millis(timeout_ms) + GRACE;
         let timeout = async move {
-            async_io::Timer::after(timeout).await;
+            proto::request_timeout(timeout).await;
             Err(refusal::refuse(
                 "unavailable",
                 "this node did not answer in time; the outcome is unknown",

@@ -63,7 +63,7 @@ pub async fn serve(
             server.clone().call(request)
         });
         let mut connection: future::Boxed<_> =
-            Box::pin(http.serve_connection(HyperIo(socket), service));
+            Box::pin(http.serve_connection(HyperIo::new(socket), service));
         async move {
             if with_timeout(SILENCE_MAX, &mut connection).await.is_none()
                 && has_request.load(Relaxed)

@@ -130,7 +130,7 @@ fn read_by_hyper(bytes: &[u8]) -> Vec<Request> {
         requests.borrow_mut().push(Request::new(line, fields, &body));
         Ok::<_, hyper::Error>(http::Response::new(String::new()))
     });
-    let client = proto::HyperIo(AssertAsync::new(Client(bytes)));
+    let client = proto::HyperIo::new(AssertAsync::new(Client(bytes)));
     let _ = futures_lite::future::block_on(
         Builder::new().half_close(true).serve_connection(client, service),
     );

@@ -91,7 +91,7 @@ impl Webhook {
             let served = http1::Builder::new()
                 .timer(SmolTimer)
                 .keep_alive(false)
-                .serve_connection(HyperIo(stream), service);
+                .serve_connection(HyperIo::new(stream), service);
             async move {
                 drop(with_timeout(CALL_MAX, served).await);
                 connections.fetch_sub(1, Relaxed);
