@@ -50,13 +50,13 @@ fn carry_out(request: &CopyRequest, daemon: &UnixStream) -> io::Result<u64> {
     let lock_file = match &request.lock {
         None => None,
         Some(path) if request.work.action.writes() => {
-            let file = open_lock_file(path)?;
+            let file = open_lock_file(Path::new(path))?;
             file.lock()?;
             Some(file)
         }
         // Reading takes no lock, and opens the file only for the check below. It must also work if
         // a full disk prevents creating the file.
-        Some(path) => open_lock_file(path).ok(),
+        Some(path) => open_lock_file(Path::new(path)).ok(),
     };
     let left_out = copy(request, daemon)?;
 
