@@ -1,7 +1,8 @@
-//! Before kind 8, the sentences of events and refusals count in the state's digest, so all members
-//! must store the same ones.
+//! Stores events and refusals in the wording of earlier releases until kind 9 is allowed.
 //!
-//! For 69c97c8 and f15b0fb3, and for 4d8bea39, whose log must give the events that it gave.
+//! Before kind 8, these sentences count in the state's digest, so all members must store the same
+//! ones. That concerns 69c97c8 and f15b0fb3. The digest of 4d8bea39 (kind 8) omits sentences, but a
+//! replay of its log must still produce the same events.
 
 use crate::logic::{
     kinds,

@@ -18,8 +18,8 @@ impl State {
         if self.allows(kinds::NEW_WORDING) { text } else { before }
     }
 
-    /// Creates the list in a cluster that issued certificates before it had a list. Those unlisted
-    /// certificates stay valid until they expire.
+    /// Creates the list of administrators in a cluster that issued their certificates before it had
+    /// such a list. Those unlisted certificates stay valid until they expire.
     ///
     /// For 69c97c8.
     pub(in crate::logic) fn list_admins(&mut self) {

@@ -1,7 +1,7 @@
 //! An in-memory copy of the log since the last compaction. raft-rs reads its entries from here.
 //!
 //! The on-disk store is read only at startup, so the log must also be in memory. Compaction limits
-//! its size (`limits::LOG_BYTES_MAX`). A peer that needs older entries gets the snapshot instead.
+//! its size (`AppliedLog::compact`). A peer that needs older entries gets the snapshot instead.
 
 use disco_model::{base::limits::LOG_ENTRIES_KEPT, query::LogPosition};
 use raft::{

@@ -105,7 +105,7 @@ pub enum StartError {
 /// - `services/tasks.rs`, `network/hidden_nodes.rs`: this node's own tasks; links for nodes that
 ///   the leader cannot connect to
 /// - `volumes/leases.rs`: for how long a node may run tasks whose volumes have `on_loss`
-/// - `scripting/`: which script hook runs when
+/// - `projects/scripting/`: which script hook runs when
 /// - `notices.rs`: posts problems to an address outside the cluster
 /// - `cluster/recovery.rs`, `cluster/backup.rs`, `cluster/shutdown.rs`: continuing after the loss
 ///   of the majority; the cluster's own backup; SIGTERM
@@ -113,7 +113,8 @@ pub enum StartError {
 /// - `cluster/access.rs`: which certificates the drivers accept
 /// - `cluster/time.rs`, `cluster/slow_storage.rs`: the cluster's time and wrong clocks; slow disks
 /// - `cluster/conditions.rs`: what the nodes find when they test themselves
-/// - `projects/secrets.rs`: encrypts secrets, and decrypts those that a node needs
+/// - `projects/secret_encryption.rs`, `projects/secrets.rs`: encrypting and decrypting secrets; a
+///   node's orders, with the secrets that its tasks need
 /// - `services/images.rs`, `network/certificates.rs`, `network/dns.rs`: images that nodes get from
 ///   each other; certificates and DNS records for public names
 pub struct Replica {
@@ -484,7 +485,7 @@ impl Replica {
         due.max(self.now.mono + 1).min(self.now.mono + 3_600_000)
     }
 
-    /// The replicated state as applied on this node, for checks and views. Only `apply` changes it.
+    /// The replicated state as applied on this node, for checks and views.
     pub fn state(&self) -> &State {
         &self.state
     }

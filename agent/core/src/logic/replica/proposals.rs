@@ -156,8 +156,8 @@ pub(super) fn forget_clients(
 }
 
 /// Refuses a command that adds data if the state is too large. First checks an estimate, which is
-/// cheap: the size of the last snapshot. The snapshot may contain data that was deleted since. So
-/// if the estimate is above the limit, the state is encoded and measured.
+/// cheap: the size of the last snapshot plus that of the log. Both may contain data that was
+/// deleted since. So if the estimate is above the limit, the state's real size is measured.
 pub(super) fn check_room(state: &State, raft: &LocalRaft) -> Result<(), String> {
     let max_bytes = state.capacity().state_bytes;
     if raft.consensus().is_none_or(|consensus| consensus.state_bytes() <= max_bytes) {

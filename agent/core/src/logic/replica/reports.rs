@@ -486,7 +486,7 @@ impl Replica {
 }
 
 /// Whether the Raft member with this id was in the group and has left it for good. That is certain
-/// only if this leader has applied all earlier leaders' entries (`is_caught_up_leader`), and no
+/// only if this leader has applied all earlier leaders' entries (`leads_settled`), and no
 /// membership change is in progress.
 fn has_left_group(member: MemberId, state: &State, raft: &LocalRaft, leads_settled: bool) -> bool {
     let group = raft.group();

@@ -180,7 +180,8 @@ impl Replica {
         })
     }
 
-    /// All problems known to this node. `unplaced`: the result of `plan::unplaced`.
+    /// Returns the problems known to this node, except those that concern only previews. `unplaced`
+    /// is the result of `plan::unplaced`.
     pub(super) fn problems(&self, unplaced: &UnplacedReplicas) -> Vec<Problem> {
         let mut problems = self.problems_with_previews(unplaced);
         problems.retain(|problem| !self.state.concerns_only_previews(problem));

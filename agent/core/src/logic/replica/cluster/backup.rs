@@ -1,6 +1,7 @@
 //! Handles the backup of the cluster's own state. Any manager creates a backup when an
-//! administrator asks for one. Every night, the leader uploads one to each S3 bucket and each
-//! folder that the cluster uses for backups. The first node of a new cluster can restore a backup.
+//! administrator asks for one. Every night and after important changes, the leader uploads one to
+//! each S3 bucket and each folder that the cluster uses for backups. The first node of a new
+//! cluster can restore a backup.
 //!
 //! The replicated state does not record the uploads. So a new leader uploads the backup again,
 //! which does no harm.
@@ -56,7 +57,7 @@ struct ContentHashes {
     urgent: u64,
     routine: u64,
     images: u64,
-    /// The number of the day (UTC), if places get dated backups.
+    /// The number of the day (UTC), if one backup of each day is retained.
     day: Option<u64>,
 }
 

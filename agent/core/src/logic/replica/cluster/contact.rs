@@ -86,9 +86,9 @@ pub(in crate::logic::replica) struct LeaderContact {
     pub(in crate::logic::replica) old_processes: ReportedList<OldProcess>,
     pub(in crate::logic::replica) network_limits: ReportedList<NetworkLimit>,
     pub(in crate::logic::replica) conditions: ReportedList<NodeCondition>,
-    /// The newest measurement, if there is one.
+    /// The newest measurement of this node's memory, if there is one.
     pub(in crate::logic::replica) memory: ReportedList<NodeMemory>,
-    /// What the last leader has known.
+    /// The last leader's estimates of the services' memory use, in case this node is elected.
     pub(in crate::logic::replica) memory_needs: MemoryNeeds,
     /// The newest `NodeOrders::projects`.
     pub(in crate::logic::replica) projects: Option<Vec<u64>>,

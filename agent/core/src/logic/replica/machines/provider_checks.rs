@@ -35,7 +35,7 @@ pub(in crate::logic::replica) struct ProviderChecks {
     /// ids, so the ids never collide.
     call: u32,
     is_awaited: bool,
-    /// Whether the subject has changed since the awaited call began.
+    /// Whether the leadership or the launch parameters have changed since the awaited call began.
     is_answer_stale: bool,
     /// How many checks in a row have failed, and the newest failure.
     failures: Option<(u32, CheckFailure)>,

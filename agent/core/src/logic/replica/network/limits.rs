@@ -16,8 +16,8 @@ use disco_model::{
 };
 use std::mem::discriminant;
 
-/// The part of a node that finds a limit. If a report has too many limits, the leader keeps those of
-/// the earlier sources.
+/// The part of a node that finds a limit. If a report has too many limits, the leader keeps those
+/// of the earlier sources.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Source<'a> {
     Ingress,

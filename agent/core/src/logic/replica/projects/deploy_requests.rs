@@ -287,7 +287,7 @@ fn with_stopped_dependencies<'a>(
     started
 }
 
-/// Whether this is `disco deploy` for the project. No script may send it.
+/// Whether the write is the request of `disco deploy` to deploy a commit of `allowed_project`.
 fn is_deploy_request(op: &WriteOp, allowed_project: &ProjectName) -> bool {
     let WriteOp::Command(Command::Project { project, change }) = op else { return false };
     project == allowed_project && matches!(change, ProjectChange::DeployWish(_))

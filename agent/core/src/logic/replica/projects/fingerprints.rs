@@ -8,7 +8,8 @@ impl Replica {
         self.state.projects().map(ProjectName::fingerprint).collect()
     }
 
-    /// Answers with the leader's list, because a worker has no state and a follower's may be behind.
+    /// Answers with the leader's list of projects, because a worker has no state and a follower's
+    /// may be behind.
     pub(in crate::logic::replica) fn handle_project_fingerprints(&mut self, ticket: RequestTicket) {
         let projects = if self.is_caught_up_leader() {
             // The last leader's list will be outdated when this node follows again.

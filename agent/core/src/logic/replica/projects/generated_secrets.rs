@@ -1,7 +1,7 @@
 //! Generates the random values of `secret(NAME, { generate })`.
 //!
-//! Two leaders may each draw one. The state keeps the first (`State::store_generated_secrets`), and no
-//! task gets a value before the state has it.
+//! Two leaders may each generate a value. The state keeps the first one
+//! (`State::store_generated_secrets`), and no task gets a value before the state has it.
 
 use super::secret_encryption::seal_all;
 use crate::logic::{replica::Config, state::State};

@@ -244,7 +244,7 @@ pub(in crate::logic::replica) fn decrypt_secret_by_name(
     open_secret(key, state.secrets.as_ref()?.get(key)?, state, config)
 }
 
-/// Decrypts the provider's script and token. Only a leader calls this, for a call of that script.
+/// Decrypts the provider's script and token. A manager needs them for each call of that script.
 pub(in crate::logic::replica) fn open_provider(
     state: &State,
     config: &Config,

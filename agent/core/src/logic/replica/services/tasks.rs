@@ -51,6 +51,7 @@ pub(in crate::logic::replica) struct NodeTasks {
     /// The newest orders that a leader has sent since the daemon started; `None` until the first
     /// ones arrive.
     leader_orders: Option<NodeOrders>,
+    /// Set if the orders may have changed, so that `update_tasks` must determine them again.
     orders_are_old: bool,
     /// How often the orders of any node may have changed.
     changes: u64,
@@ -58,9 +59,10 @@ pub(in crate::logic::replica) struct NodeTasks {
     /// The orders that were on disk at the start. They are kept until a leader answers, or until
     /// the node stops waiting for an answer.
     orders_from_disk: Option<NodeOrders>,
+    /// When the node stops waiting for a leader, and follows `orders_from_disk`.
     stored_orders_at: u64,
-    /// True while `answered` contains the orders from disk. The first orders from a leader then
-    /// replace them, even if their index is lower.
+    /// True while `leader_orders` contains the orders from disk. The first orders from a leader
+    /// then replace them, even if their index is lower.
     follows_stored: bool,
     /// The tables that were last sent to the drivers. `None` until the first ones are sent.
     links: Option<LinkTable>,
@@ -500,9 +502,9 @@ impl Replica {
     /// its own copy of the state, provided that this copy lists the node and is no older than the
     /// answer.
     fn refresh_orders(&mut self) {
-        // The leader gets no answers, because it sends no reports. Give it a placeholder with its
-        // own log index. Its state is then never older than that "answer", so the state is used
-        // below.
+        // The leader gets no such answer, because it does not report to itself. Give it a
+        // placeholder with its own log index. Its state is then never older than that "answer", so
+        // the state is used below.
         if self.is_caught_up_leader() && self.tasks.leader_orders.is_none() {
             self.tasks.leader_orders =
                 Some(NodeOrders { index: self.applied.index(), ..NodeOrders::default() });

@@ -318,8 +318,8 @@ impl Replica {
         }
     }
 
-    /// Called in each round of `settle`: starts or stops the scripts if the leadership has changed,
-    /// and makes the calls that are due. Returns whether it has proposed something.
+    /// Starts or stops the scripts if the leadership has changed, and makes the calls that are due.
+    /// Runs in each round of `run_pending_work`. Returns whether it has proposed something.
     pub(in crate::logic::replica) fn call_due_scripts(&mut self) -> bool {
         // Even `configure` may call outside services, so a recovery drill runs no script at all.
         let runs_scripts = self.is_caught_up_leader() && !self.state.is_drill();
