@@ -139,12 +139,12 @@ pub enum PlannedCall {
         ids: Vec<String>,
         address: String,
     },
-    /// Orders a node to take a seat in the Raft group.
+    /// Tells a node to start Raft with this member id. This does not add it to the group yet.
     AddMember {
         node: NodeId,
         member: MemberId,
     },
-    /// Orders a node to leave its seat in the Raft group.
+    /// Tells a node that has been removed from the Raft group to stop Raft.
     RemoveMember {
         node: NodeId,
         member: MemberId,
@@ -161,14 +161,14 @@ pub enum PlannedCall {
         name: Option<String>,
         number: u64,
     },
-    /// Backs up a volume into the repository with this number, or restores a new volume from that
-    /// repository.
+    /// Copies data between a volume and the backup repository with this number: for a backup, a
+    /// restore, a step of a move, or an update of a standby.
     CopyVolume {
         repository: u64,
         /// The volume's number.
         volume: u64,
     },
-    /// Deletes old backups from the repository with this number.
+    /// Deletes old backups from the repository with this number, or moves that repository.
     Prune(u64),
     StopPruning(u64),
     /// Asks a node what it has at these paths.

@@ -1,5 +1,5 @@
-//! The cluster itself: its nodes and managers, who may join and administer it, upgrades and
-//! recovery.
+//! Plans the cluster itself: which nodes are alive, reachable and healthy, which of them are
+//! managers, and when an upgrade is finished.
 
 pub(super) mod conditions;
 pub(super) mod departures;

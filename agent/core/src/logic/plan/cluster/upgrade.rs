@@ -33,7 +33,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     }
 }
 
-/// Returns the newest generation of log commands (the kind) that every node reports to understand.
+/// Returns the newest log version that every node reports it can read.
 ///
 /// A lost node outside the Raft `group` does not count. It may be absent for months, and must be
 /// upgraded before it can join the group again.

@@ -560,8 +560,8 @@ fn can_become_leader(input: &PlanInput, node: &NodeRecord) -> bool {
         && node.member.is_some_and(|member| input.membership.voters.contains(&member))
 }
 
-/// Transfers leadership to a ready voter. Called when this leader is not among the chosen voters,
-/// or its machine must end.
+/// Transfers leadership to a voter that has caught up with the log, if there is one. Called when
+/// this leader is not among the chosen voters, or its machine must end.
 fn transfer_leadership(input: &PlanInput, chosen: &DesiredGroup, decisions: &mut Vec<Decision>) {
     let able = chosen.all().filter(|n| can_become_leader(input, n));
     let successor = able.filter_map(|n| n.member).find(|m| (input.caught_up)(*m));

@@ -15,10 +15,10 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
-/// The intervals at which the leader asks the provider for its list of machines, if
-/// `ProviderPolling` allows it. `ALERT` applies if something is suspicious, and `URGENT` applies if
-/// a node is unreachable.
+/// How often the leader polls the provider while a machine is changing or its node is silent, if
+/// polls are free.
 const POLL_ALERT_MS: u64 = 1_000;
+/// How often the leader polls the provider while a node is unreachable, if polls are free.
 const POLL_URGENT_MS: u64 = 100;
 /// If a launch has no answer after this long, the provider's list of machines decides whether it
 /// succeeded.

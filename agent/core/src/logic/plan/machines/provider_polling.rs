@@ -3,14 +3,14 @@
 //! A cloud counts requests, and the user's own tools share the allowance. A node may stay silent
 //! for days, so the pause between two lists grows while nothing happens.
 
-/// The pause is this fraction of the time for which nothing has happened. So a change is noticed at
-/// most a quarter later than it came.
+/// The pause is the time for which nothing has happened, divided by this number. For example, after
+/// 40 quiet seconds, the leader pauses for 10 s.
 const QUIET_PARTS: u64 = 4;
 
 /// How expensive it is to list the machines with this node's provider.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ProviderPolling {
-    /// Nothing: the machines are processes.
+    /// A list costs nothing, because the machines are processes.
     #[default]
     Free,
     /// A request to a cloud.

@@ -75,6 +75,8 @@ pub(super) fn schedulable_machines(state: &State) -> impl Iterator<Item = &NodeR
         .filter(|node| state.takes_tasks(node))
 }
 
+/// Returns the tasks that still occupy `node`: those that should run and have not finished, and
+/// those that are stopping.
 pub(super) fn tasks_on(state: &State, node: NodeId) -> impl Iterator<Item = &TaskRecord> {
     state.tasks.on(node).filter(move |task| {
         if task.should_run {

@@ -25,9 +25,9 @@ use disco_model::{
 
 // Related behaviour, which is implemented partly outside this file:
 // - Behind a CDN or a home router, the leader may fail to reach a name that the CA can reach. If
-//   the name resolves, it orders anyway after about 15 s, and retries after 6 min, 21 min and 1 h,
-//   and then every 6 h. It also repeats its own check every two minutes, and orders as soon as the
-//   check succeeds.
+//   the name resolves, it orders anyway after three failed checks, and retries after 6 min, 21 min
+//   and 1 h, and then every 6 h. It also repeats its own check every two minutes, and orders as
+//   soon as the check succeeds.
 // - When a user replaces their own certificate, the nodes serve the old one until the new one is
 //   usable.
 // - Private keys are encrypted in the state and on disk, like secrets. Only ingress nodes receive

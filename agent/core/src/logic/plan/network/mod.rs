@@ -1,4 +1,4 @@
-//! The network: addresses, links, ports, public names and certificates.
+//! Plans how clients reach the cluster: its public address, DNS records and TLS certificates.
 
 pub(super) mod address_attachment;
 pub(super) mod certificates;

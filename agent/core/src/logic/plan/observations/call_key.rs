@@ -31,7 +31,7 @@ pub enum CallKey {
     InspectPaths(NodeId),
     /// One folder at a time.
     MeasureFolder,
-    /// By the volume's number and the disk's turn.
+    /// By the volume's number and the disk's `generation`, which rises with each of its steps.
     Disk(u64, u64),
     Disks,
     /// By the volume's number.
@@ -58,8 +58,8 @@ fn has_data_to_delete_or_back_up(state: &State, number: u64) -> bool {
 
 impl CallKey {
     /// Returns whether the machine, node, disk or volume that this call concerns still exists. If
-    /// not, the call's retry back-off can be forgotten. `unrecorded_machines` lists the machines that the provider
-    /// has but `state` lacks.
+    /// not, the call's retry back-off can be forgotten. `unrecorded_machines` lists the machines
+    /// that the provider has but `state` lacks.
     pub(super) fn has_target(
         &self,
         state: &State,
@@ -89,7 +89,7 @@ impl CallKey {
             CallKey::Prune(number) => state
                 .repository(*number)
                 .is_some_and(|backups| backups.pruning.is_some() || backups.moves_to.is_some()),
-            // `CopyVolume` makes a backup.
+            // `CopyVolume` makes a backup, or fills a volume from one.
             CallKey::DeleteVolume(number) | CallKey::CopyVolume(number) => {
                 has_data_to_delete_or_back_up(state, *number)
             }

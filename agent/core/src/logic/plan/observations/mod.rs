@@ -223,7 +223,8 @@ pub struct LeaderObservations {
     pub(super) disk_cleanup: DiskCleanupSteps,
     /// The error of the last attempt to prune each repository.
     pub(super) prune_failures: BTreeMap<u64, String>,
-    /// Up to when this leader's time is in the state. See `VolumeChange::Waited`.
+    /// When this leader last proposed to record its running time, by which the trash expires
+    /// (`VolumeChange::Waited`), or else when it began to lead.
     pub(super) waited_until: u64,
 }
 
@@ -711,8 +712,8 @@ impl LeaderObservations {
         }
     }
 
-    /// When this leader first saw that this version is being rolled out and no image is being
-    /// fetched for it.
+    /// Returns when the timer of the service's update to `version` was last started. The timer
+    /// restarts while the update fetches an image or waits for other work.
     pub(crate) fn rolling_since(&self, service: &str, version: u64) -> Option<u64> {
         self.rolling
             .get(service)

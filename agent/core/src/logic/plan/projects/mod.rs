@@ -1,4 +1,5 @@
-//! Projects: what a folder applies, with its versions, scripts, keys, secrets, builds and deploys.
+//! Checks a project's new declaration before it is applied, and writes the changes, notes and
+//! warnings that `disco plan` shows.
 
 pub(super) mod changes;
 pub(super) mod data_notes;

@@ -14,8 +14,8 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
-/// Tasks are rebalanced onto a node once it has been ready for this long. The time doubles each
-/// time the node is lost.
+/// Tasks are rebalanced onto a node once it has been ready for this long. The time doubles with
+/// each outage of the node after the first.
 const STEADY_MS: u64 = 15_000;
 /// A node's earlier outages are forgotten once it has been ready for this long. This is also the
 /// longest wait.

@@ -14,7 +14,7 @@ use disco_model::{
 /// How long the first attempt waits for the stateful services. The wait has a limit, because one
 /// of them may be unable to start without the migration.
 const SERVICES_AWAITED_MS: u64 = 60_000;
-/// The time from the first attempt to the second. It doubles with each further attempt.
+/// The time from the first attempt to the second. It doubles with each attempt, up to 80 s.
 const RETRY_AFTER_MS: u64 = 10_000;
 
 /// Proposes `ServiceRerun` for each service whose migration must run again after a volume failover,

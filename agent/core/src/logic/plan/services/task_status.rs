@@ -16,9 +16,10 @@ use disco_model::{
     },
 };
 
-/// Whether the task has finished, and its service has a fixed number of replicas (not one on every
-/// node). Such a task no longer needs its node, so it does not run again if the node is drained,
-/// lost or removed. With `restart: "never"` or a schedule, a failed task also counts as finished.
+/// Whether the task has finished, and its service has a fixed number of replicas (not a range, or
+/// one on every node). Such a task no longer needs its node, so it does not run again if the node
+/// is drained, lost or removed. With `restart: "never"` or a schedule, a failed task also counts as
+/// finished.
 pub(in crate::logic::plan) fn has_finished_for_good(state: &State, task: &TaskRecord) -> bool {
     let Some(service) = state.services.get(&task.service) else { return false };
     let never = || {

@@ -19,7 +19,8 @@ use disco_model::{
 };
 use std::collections::BTreeSet;
 
-/// The status has at most this many notes about failed backups.
+/// The status has at most this many notes in each of three groups: faults of single volumes'
+/// backups, backups deleted for space, and standbys.
 const NOTES_MAX: usize = 8;
 /// How long the status mentions damaged backups after the volume has been backed up again.
 const DAMAGE_NOTED_MS: u64 = 7 * 24 * HOUR_MS;

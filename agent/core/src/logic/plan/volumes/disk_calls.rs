@@ -10,8 +10,8 @@ const LIST_AGAIN_MS: u64 = 30_000;
 
 #[derive(Clone, Debug, Default)]
 pub struct DiskCalls {
-    /// By the volume's number: the turn of the newest call that did not complete its step, and the
-    /// reason.
+    /// By the volume's number: the disk's `generation` at the newest call that did not complete its
+    /// step, and the reason.
     obstacles: BTreeMap<u64, (u64, String)>,
     listed_at: Option<u64>,
     /// The ids of disks without a record in the newest list, each with a flag that is set if the

@@ -149,8 +149,8 @@ fn is_being_imported(state: &State, number: u64) -> bool {
     })
 }
 
-/// Whether the provider has reported that the node's machine does not run, or the cluster is
-/// terminating it. The provider checks this again before it detaches a disk.
+/// Whether the provider has reported that the node's machine does not run, or the node has been
+/// removed from the cluster. The provider checks the machine again before it detaches a disk.
 fn is_machine_off(state: &State, node: NodeId) -> bool {
     let has_stopped =
         |machine: &InstanceRecord| machine.state == InstanceState::Stopped || machine.ended();
@@ -433,7 +433,7 @@ fn zones_with_disks(state: &State) -> BTreeSet<&str> {
 /// have started.
 fn machines_in<'a>(state: &'a State, zone: &'a str) -> impl Iterator<Item = &'a InstanceRecord> {
     state.machines().filter(move |machine| {
-        // `site` has the zone and the number of attached devices, once they have been reported.
+        // `site` has the zone and the count of used-up device names, once the zone is known.
         // Until then, use the zone that was requested when the machine was launched.
         let is_in_zone = machine
             .site
@@ -526,8 +526,8 @@ pub(in crate::logic::plan) fn is_last_in_zone(
         })
     };
 
-    // A machine that has no disk and has used up its device names is of no use to a disk.
     let Some(location) = &machine.site else { return false };
+    // A machine that has no disk and has used up its device names is of no use to a disk.
     let can_hold_disk = location.devices_used < DEVICES_MAX || has_disk();
     if is_lost || !can_hold_disk {
         return false;

@@ -20,9 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// An answer counts for this long.
 const VALID_MS: u64 = 5_000;
-/// How often the nodes are asked while a task waits, and otherwise. The latter lets replicas
-/// spread.
+/// How often the nodes are asked while a service may be waiting for files at a host path.
 const ASK_SOON_MS: u64 = 2_000;
+/// How often they are asked otherwise, so that replicas can spread to a node that gets the files.
 const ASK_MS: u64 = 60_000;
 
 #[derive(Clone, Debug, Default)]

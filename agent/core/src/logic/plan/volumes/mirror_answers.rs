@@ -50,7 +50,7 @@ struct NodeAnswers {
     listens: Option<Listening>,
     failure: Option<(MirrorStep, String)>,
     retries: RetryBackoff,
-    /// The pause between two connections, also if the last one came about.
+    /// The pause between two attempts to connect. It applies even after a successful attempt.
     connect_backoff: RetryBackoff,
     images_due_at: u64,
 }

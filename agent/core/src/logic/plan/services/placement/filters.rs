@@ -313,8 +313,8 @@ impl<'a> FreeCapacity<'a> {
 
         for port in fixed_ports(spec) {
             candidates.retain(|it| !it.is_port_taken(port, borrowable.get(&it.node.id)));
-            // In a local cluster, several nodes share one machine. If one of them has bound the
-            // port to an explicit address, the port is taken for all of them.
+            // In a local cluster, several nodes share one machine. A port that needs an explicit
+            // address is taken for all of them if one has bound it to such an address.
             if self.is_taken_on_shared_machine(port, &borrowable) {
                 candidates.retain(|it| !it.shares_machine());
             }

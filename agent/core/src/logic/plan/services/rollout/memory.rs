@@ -106,8 +106,6 @@ impl<'a> ServicePlan<'a> {
             return false;
         }
 
-        // Respect an explicit `start-first`. Earlier releases did not record whether the order was
-        // explicit, so for their projects assume that it was.
         if self.user_may_insist_on_start_first() {
             return false;
         }

@@ -11,7 +11,7 @@
 // The safety rules in full:
 // 1. A frozen writer resumes only after its `Alone` is in the log.
 // 2. Only a mirror that is in sync takes over, and it disconnects from the writer first.
-// 3. Each freeze needs its own `Alone`, so that a late `InSync` cannot follow it.
+// 3. Each freeze needs its own `Alone`, so that a late `InStep` ("in sync") cannot follow it.
 // 4. Changes and steps for an earlier generation (revision) of the mirror's record fail.
 // 5. Nodes connect only while the mirror is not in sync, because it is inconsistent in a resync.
 // 6. A mirror that has attached its file again is not in sync, whatever DRBD says.
@@ -197,7 +197,7 @@ impl<'a> MirroredVolume<'a> {
         self.attachment_if_in_sync().is_some()
     }
 
-    /// Whether a task on the writer may still use the volume.
+    /// Returns whether a task that is stopping on the writer may still use the volume.
     fn is_in_use(&self, input: &PlanInput) -> bool {
         let state = input.state;
         let name = state.volume_by_number(self.number).map_or(&*self.record.name, |(name, _)| name);
@@ -205,7 +205,8 @@ impl<'a> MirroredVolume<'a> {
         let uses = |task: &TaskRecord| {
             state.spec_of(task).is_some_and(|spec| spec.stateful_mounts().any(is_this_volume))
         };
-        // Wanted tasks are new, and wait for their orders.
+        // Tasks that should run do not count. They are new, and their node is not told to start
+        // them until the volume is usable again.
         state
             .tasks
             .on(self.volume.node)

@@ -400,12 +400,13 @@ fn is_still_comparing(input: &PlanInput, pair: &MirroredVolume) -> bool {
     can_compare && pair.comparison.is_some_and(|it| !it.has_ended() && it.failure.is_none())
 }
 
-/// A note for each volume whose comparison has not ended.
+/// Returns a status note for each volume that is being compared with its mirror, or waits to be.
 pub(crate) fn notes(input: &PlanInput) -> Vec<String> {
     let due = due_comparison(input).map(|(number, _)| number);
     let notes = input.observed.mirrors.comparisons.iter().filter_map(|(number, scan)| {
         let (name, _) = input.state.volume_by_number(*number)?;
-        // One that has cleared the writer begins again after the resync.
+        // While the mirror is behind, a comparison checks only the writer's file. If it finds no
+        // damage, it begins again after the resync, so show 0 %.
         let percent = if scan.has_ended() { 0 } else { scan.percent() };
         let verb = if due == Some(*number) { "is being" } else { "waits to be" };
         Some(format!("volume {name} {verb} compared with its mirror ({percent} %)"))

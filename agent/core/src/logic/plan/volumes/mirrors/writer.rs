@@ -86,8 +86,8 @@ fn is_permitted_to_write_alone(record: &MirrorRecord, writer: &MirrorStatus) -> 
 }
 
 /// Returns what to do when the writer's disk has failed, so that later writes have reached only the
-/// mirror. First records that the mirror is in sync, or else that the writer may lack writes. Then
-/// detaches the writer.
+/// mirror. First records that the mirror is in sync, if it has just caught up. Then records that
+/// the writer may lack writes, if it is still DRBD's primary. Finally detaches the writer.
 fn next_after_disk_failure(pair: &MirroredVolume, writer: &MirrorStatus) -> Next {
     if let Some(change) = change_if_newly_in_sync(pair) {
         Next::Change(change)
