@@ -2,7 +2,8 @@
 //!
 //! The leader writes the name of the client's certificate into the log entry, and all events of
 //! that entry get the name. So no command needs to know about authors. A new version of a project
-//! takes effect in a later entry, once its script has run, so the project keeps the name until then.
+//! takes effect only in a later entry, after its script has run. The project keeps the name until
+//! then.
 
 use super::{State, apply::CommandOutcome};
 use crate::logic::kinds;

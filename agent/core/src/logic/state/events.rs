@@ -3,6 +3,8 @@
 //! The newest `EVENTS_KEPT` events are kept without gaps, for scripts and `disco events -f`. Before
 //! them comes the *history*: up to `OLDER_EVENTS_KEPT` older events, without the routine ones.
 
+// Details of the behaviour, as users see it:
+//
 // Read-only certificates also see who has caused an event.
 //
 // `node.booted` appears when the node reaches the leader after a boot, so several boots without

@@ -1,8 +1,8 @@
 //! The replicated state: identical on all members at the same log index.
 //!
-//! Only `apply.rs` and the files beside it change the state, one log command at a time. The state
-//! never reads a clock: its time is the time stamp in the log entry. The encoded state is the
-//! snapshot from which new members start.
+//! The state changes one log entry at a time (see `apply.rs`), except in a cluster's recovery or
+//! its restore from a backup. The state never reads a clock: its time is the time stamp in the log
+//! entry. The encoded state is the snapshot from which new members start.
 
 mod apply;
 mod authors;

@@ -166,7 +166,7 @@ impl AddressBook {
     }
 
     /// Frees the blocks of the services for which `is_still_needed` is false. If
-    /// `remembers_removed` is set, notes their addresses, so that [`AddressBook::restore_former_blocks`] can
+    /// `remembers_removed` is set, notes their addresses, so that `restore_former_blocks` can
     /// return them if the service is declared again.
     pub(super) fn keep_services(
         &mut self,

@@ -156,8 +156,6 @@ impl State {
 
         // The services and ports whose requests must wait until a new task listens.
         let mut paused_backends = BTreeSet::new();
-        // The node counts each route's failed requests. It resets that count when the route's
-        // revision changes, which happens when a service of its project is updated.
         let revisions = Revisions::new(self);
         for (service, record) in &self.services {
             // If the service logs its requests, the ingress needs its log settings and their

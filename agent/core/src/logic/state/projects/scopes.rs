@@ -112,8 +112,8 @@ impl State {
         }
         let Some(configured_host) = self.deploy_public_name(project) else { return };
         // Releases before `ENVIRONMENTS` applied the configured host only to git commits. A manual
-        // deploy that such a release has stored keeps its host names. `kind` is the number of the
-        // release that stored the version.
+        // deploy that such a release has stored keeps its host names. `kind` is the cluster's
+        // feature level when the version was stored.
         let is_from_old_release = version.kind < Some(kinds::ENVIRONMENTS);
         let is_manual_deploy = version.commit.is_none();
         if is_from_old_release && is_manual_deploy {
@@ -226,8 +226,6 @@ impl State {
         version: &ModuleSet,
         declaration: &Declaration,
     ) -> Result<(), String> {
-        // The check is skipped for an automatic rollback, which must go through, and in a cluster
-        // that is not yet fully upgraded to a release with this rule.
         let is_checked = self.is_loss_of_sharing_checked(project, version);
         // An administrator's version has `None` as its permissions, which allows everything.
         let may_share = version.permissions.is_none_or(|granted| granted.has(Permission::Projects));
@@ -346,7 +344,7 @@ impl State {
         // A volume of the same app counts only if a user has explicitly shared it, or if the
         // project uses it already.
         of_same_app.retain(|name| environment_rules.may_share(&Claim::Volume((*name).into())));
-        // `volume` is a full name, like `shop-test/data`.
+        // If the project has such a volume itself, it does not switch to an unrelated app's.
         let has_own_volume = self.volume(volume).is_some();
         if has_own_volume {
             of_other_apps.clear();

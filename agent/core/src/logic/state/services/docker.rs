@@ -208,7 +208,7 @@ impl State {
     /// Whether a service with this `spec` may run on `node` at all. The node must have the
     /// service's labels, and be trusted with its secrets and data. If the service mounts Docker's
     /// socket, the node needs a Docker daemon, unless the service accepts Disco's emulation of that
-    /// API.
+    /// API, or no node with its labels has a daemon.
     pub(crate) fn is_eligible(&self, node: &NodeRecord, spec: &ServiceSpec) -> bool {
         if !has_labels(node, spec) || !self.trusts(node, spec) {
             return false;

@@ -1,6 +1,6 @@
 //! Supports the option `sleep`, which stops an idle task's process and starts it again when a
-//! connection arrives (`model::services::sleep`). The replicated state remembers the ports of a
-//! sleeping task, and tells each node which of its tasks may sleep.
+//! connection arrives (`disco_model::services::sleep`). The replicated state remembers the ports of
+//! a sleeping task, and tells each node which of its tasks may sleep.
 
 use crate::logic::state::State;
 use disco_model::{

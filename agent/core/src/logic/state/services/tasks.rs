@@ -252,9 +252,9 @@ impl State {
         changed
     }
 
-    /// Whether the report fields that were introduced with `kind`, a generation of log commands,
-    /// can enter the log. They cannot until the upgrade is finished, or while a Raft member still
-    /// runs an older program.
+    /// Whether the commands and fields that were introduced at the feature level `kind` can enter
+    /// the log. They cannot until the upgrade is finished, or while a Raft member still runs an
+    /// older program.
     pub(crate) fn all_members_support(&self, kind: u32) -> bool {
         self.allows(kind)
             && self

@@ -486,8 +486,8 @@ impl State {
     /// managers. Log entries that only those managers had may have moved the disk. The provider
     /// then reports where it really is.
     ///
-    /// Those entries may also have used more device names and sequence numbers, so both skip ahead,
-    /// the latter by `jump`.
+    /// Those entries may also have used more device names, and raised a disk's `generation`. So
+    /// both skip ahead, the latter by `jump`.
     pub(in crate::logic::state) fn recover_disks(&mut self, jump: u64) {
         let sites = self.instances.values_mut().filter_map(|instance| instance.site.as_mut());
         sites.for_each(|site| site.devices_used += DISKS_PER_NODE_MAX as u32);

@@ -47,8 +47,8 @@ impl State {
         self.volumes.as_ref()?.moving.as_deref()
     }
 
-    /// Returns a message if tasks with this spec cannot start yet, because one of its volumes is
-    /// moving to another node, was renamed, or has a cloud disk or a mirror that is not ready.
+    /// Returns a message if tasks with this spec cannot be placed yet, because one of its volumes
+    /// was renamed or is changing nodes: by a copy, with its cloud disk, or to its mirror.
     pub(crate) fn reason_volumes_are_not_ready(&self, spec: &ServiceSpec) -> Option<String> {
         // During the first step of a move, the services still run.
         if let Some(moving) = self.moving()
@@ -128,7 +128,6 @@ impl State {
             return CommandOutcome::refused("invalid", reason);
         }
 
-        // A cloud disk is attached to the new node, and a mirrored volume is replicated to it.
         if self.used_together(name).iter().any(|member| self.disk_of(member).is_some()) {
             return self.disk_move(name, to);
         }

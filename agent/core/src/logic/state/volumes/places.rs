@@ -149,8 +149,9 @@ impl State {
     }
 
     /// Records who chose the project's backup location, and which projects use the default. Called
-    /// before the version `set` takes effect. `has_plan` is true for an apply or a rollback, whose
-    /// plan has shown [`State::inherited_location_change`].
+    /// before the version `set` takes effect. `has_plan` is true for an apply or a user's rollback,
+    /// whose plan has shown [`State::inherited_location_change`]. An automatic rollback has no
+    /// plan.
     pub(in crate::logic::state) fn record_backup_location_choice(
         &mut self,
         project: &ProjectName,

@@ -35,7 +35,7 @@ pub struct Volumes {
     /// folder is listed here under its absolute path.
     #[n(0)]
     pub by_name: BTreeMap<String, VolumeRecord>,
-    /// The number of the newest volume; the first one is 1.
+    /// The number that was last given to a volume, a repository or a standby; the first one is 1.
     #[n(1)]
     pub last: u64,
     /// The volumes that were given up or are still being filled, by their numbers.
@@ -114,8 +114,8 @@ impl State {
             .any(|spec| mounts_volume(spec))
     }
 
-    /// The numbers of a service's volumes, in the order of `ServiceSpec::stateful_mounts`; 0: there is no such
-    /// volume.
+    /// The numbers of a service's volumes, in the order of `ServiceSpec::stateful_mounts`. A volume
+    /// that does not exist gets 0.
     pub(in crate::logic::state) fn volume_numbers(&self, spec: &ServiceSpec) -> Vec<u64> {
         spec.stateful_mounts()
             .map(|name| self.volume(name).map_or(0, |volume| volume.number))
@@ -227,7 +227,7 @@ impl State {
         ))
     }
 
-    /// The result of `describe_data_on` for each machine that has volumes.
+    /// The result of `describe_data_on` for each machine that has data which prevents its removal.
     pub fn machines_with_data(&self) -> impl Iterator<Item = String> {
         self.machines().filter_map(|machine| self.describe_data_on(machine.node?))
     }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
     /// Returns the size limit in bytes of the volume with this full name, or `None` if it has no
-    /// limit.
+    /// limit or is on a cloud disk.
     pub fn size_of(&self, volume: &str) -> Option<u64> {
         let size = *self.project_backup_options(volume)?.sizes.get(volume)?;
         if self.disk_of(volume).is_some() { None } else { Some(size) }

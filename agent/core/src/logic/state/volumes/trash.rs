@@ -351,8 +351,8 @@ impl State {
     /// backup. `import` identifies that transfer.
     ///
     /// The volume is listed in the trash, so that services never see partial data. It replaces the
-    /// volume `name` only when it is complete. If the transfer is interrupted, it is deleted like
-    /// any other volume in the trash.
+    /// volume `name` only when it is complete. If the transfer is interrupted, the volume is
+    /// deleted once the transfer's time limit has passed.
     ///
     /// # Errors
     /// The name is invalid, the node cannot take the volume, or there are too many projects or
@@ -489,8 +489,8 @@ impl State {
         // data can arrive any more.
         let with_disks = volumes.trashed.values_mut().filter(|volume| volume.record.node == node);
         with_disks.for_each(|volume| volume.is_expired |= volume.import.is_some());
-        // Keep the backups of these volumes on other nodes: those backups are now all that is left
-        // of the data.
+        // Report the volumes that are gone. Their backups on other nodes stay, because those are
+        // now all that is left of the data.
         if !gone.is_empty() {
             let names: Vec<&str> = gone.iter().map(|(_, volume)| volume.name.as_str()).collect();
             let names = bounded(&names.join(", "), EVENT_TEXT_BYTES_MAX);

@@ -42,7 +42,8 @@ pub struct SecretRecord {
     /// Where the variables of its stack are in it (kind 10).
     #[n(4)]
     pub composition: Option<Box<Composition>>,
-    /// When a person has last set it, if it overrides the variable of its name (kind 10).
+    /// When a user last set it (kind 10). Only a secret with this time can override the Compose
+    /// variable of its name.
     #[n(5)]
     pub override_set_ms: Option<u64>,
     /// Set when its project is removed: the volumes and host paths of its services (kind 10).

@@ -49,8 +49,8 @@ fn prefers_home_during_update(spec: &ServiceSpec) -> bool {
 
 impl State {
     /// Returns all ties of a service. A tie is a reason to run only on certain nodes, such as a
-    /// volume or a mounted socket. A task needs a node that all firm ties allow; the other ties are
-    /// preferences.
+    /// volume or a mounted socket. A task needs a node that all ties with `is_required` allow; the
+    /// other ties are preferences.
     pub(crate) fn ties(&self, service: &str, spec: &ServiceSpec) -> Vec<PlacementConstraint> {
         let mut ties =
             self.ties_from_reports(service, spec, &|node, path| self.content_at(node, path));

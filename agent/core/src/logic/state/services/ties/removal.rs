@@ -64,8 +64,7 @@ impl State {
     }
 
     /// Describes a socket, host network or device that `task` needs, and can get only on its
-    /// current node. Such a need shows as a hard placement constraint (a firm `PlacementConstraint`) with just that
-    /// node.
+    /// current node. Such a need shows as a hard placement constraint that allows only that node.
     fn host_resource_needed_by(&self, task: &TaskRecord) -> Option<RemovalObstacle> {
         let constraints = self.ties(&task.service, self.spec_of(task)?);
         let pins_task = |tie: &PlacementConstraint| {

@@ -239,8 +239,8 @@ impl State {
             let outcome = self.begin_restore(name, to, repository, *number, None, is_failover);
             match self.restore_source_mut(*number) {
                 Some(source) => source.together.clone_from(&group_numbers),
-                // This volume could not be created. `cancel_obsolete_loss_recoveries` then cancels the restores of the
-                // other volumes.
+                // This volume could not be created. `cancel_obsolete_loss_recoveries` then cancels
+                // the restores of the other volumes.
                 None => return outcome,
             }
         }
