@@ -163,8 +163,8 @@ pub async fn issue(
     Ok(Exit::Done)
 }
 
-/// Revokes an administrator. Asks for confirmation first if `name` is the last administrator, or if
-/// the current folder uses the certificate that is being revoked.
+/// Revokes an administrator. Asks for confirmation first if `name` is the last administrator with
+/// full access, or if the current folder uses the certificate that is being revoked.
 pub async fn revoke(mut session: ClusterSession, name: String, yes: bool) -> Result<Exit, Failure> {
     let shown = plain(&name);
     let what = format!("cannot revoke `{shown}`");

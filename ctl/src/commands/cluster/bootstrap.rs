@@ -88,7 +88,8 @@ pub(in crate::commands) async fn run_scripts(
     Ok(project)
 }
 
-/// Prints the first line of the cluster's status. With `--json`, prints the whole status.
+/// Prints the first line of the cluster's status, and what the loss of a node would break. With
+/// `--json`, prints the whole status instead.
 pub(in crate::commands) async fn show(project: &mut Project) -> Result<Exit, Failure> {
     let out = project.out;
     let Some(status) = project.status_if_any().await? else {
@@ -156,8 +157,8 @@ async fn work(context: &Context, ops: &Ops, applies_cluster_js: bool) -> Result<
         let provider = site_of(&options.provider)?;
         provider.pick_up(&mut project, &options).await?;
 
-        // Stop if this folder has just adopted an existing cluster. Its newly written client.js may ask
-        // for fewer machines, and running it would terminate the others.
+        // Stop if this folder has just adopted an existing cluster. Its newly written client.js may
+        // ask for fewer machines, and running it would terminate the others.
         if project.skips_steps {
             return Ok(());
         }

@@ -170,7 +170,8 @@ fn all_data(status: &v1::Status) -> String {
 /// terminates any machine, so that after a failure of the hook, the next `disco destroy` can call
 /// it again.
 async fn run_hook(context: &Context, ops: &Ops) -> Result<(), Failure> {
-    // The client.js of a drill may be a copy, whose hook cleans up after the original.
+    // Skip the hook in a drill (a trial restore). Its client.js may be a copy of the real
+    // cluster's, so the hook could delete resources of that cluster.
     if !Script::is_there(context) || context.is_drill() {
         return Ok(());
     }

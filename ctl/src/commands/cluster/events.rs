@@ -20,7 +20,7 @@ use std::io::{self, IsTerminal as _};
 use time::UtcOffset;
 
 const CANNOT_SHOW: &str = "cannot show the events";
-/// All that a cluster keeps.
+/// The number of events to request. One page covers all the events that a cluster keeps.
 const PAGE: u32 = (limits::EVENTS_KEPT + limits::OLDER_EVENTS_KEPT) as u32;
 
 fn events_after(after: u64) -> read_request::Query {

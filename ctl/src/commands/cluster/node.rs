@@ -1,4 +1,4 @@
-//! `disco node ls | inspect | df | drain | promote | demote | rm`: the cluster's nodes.
+//! `disco node ls | inspect | df | drain | restore | promote | demote | rm`: the cluster's nodes.
 
 use super::{abandon, losses, node_df};
 use crate::{

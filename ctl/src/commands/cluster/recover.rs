@@ -145,7 +145,6 @@ async fn ask_managers(
     addresses: &[String],
 ) -> Result<Answers, Failure> {
     let mut replies: Vec<(usize, v1::RecoverReply)> = Vec::new();
-    // Advice to show if a manager seems to be running, but cannot be reached from here.
     let mut hint_if_running = None;
     let mut unanswered = Vec::new();
     for (client_index, client) in clients.iter_mut().enumerate() {

@@ -1,4 +1,4 @@
-//! `disco instance ls | start | stop | terminate`: the cluster's instances.
+//! `disco instance ls | start | stop | terminate | replace`: the cluster's instances.
 
 use crate::{
     args::{GlobalFlags, table::InstanceCommand},

@@ -50,8 +50,6 @@ pub async fn run(
     projects: &[ProjectName],
     yes: bool,
 ) -> Result<Exit, Failure> {
-    // `Machine` is the folder in the user's home that holds the shared node. It also records which
-    // project folder owns each project.
     let machine = Machine::of_user()?;
     let folder = Context::new(global)?.folder;
     let _lock = machine.lock()?;

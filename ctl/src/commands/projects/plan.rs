@@ -96,8 +96,9 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
 /// Builds the output of `plan --json`: an array with one item for each line of the plan. Each item
 /// has a field `concerns`, with what the safety checks say about that line.
 fn document(plan: &Plan, concerns: &[Concern]) -> Value {
-    // Start with the changes that happen by themselves after the apply, such as a service's new
-    // Unix user. The safety checks do not report these, so their `concerns` are empty.
+    // Start with the changes that happen only after the apply, such as a service's new Unix user,
+    // or a firewall edit that awaits `disco bootstrap`. The safety checks do not report these, so
+    // their `concerns` are empty.
     let mut items =
         Vec::from_iter(plan.deferred_changes.iter().map(|line| (line.clone(), Vec::new())));
 

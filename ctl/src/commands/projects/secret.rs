@@ -110,7 +110,6 @@ async fn change(
             current.used_by.extend(old.used_by);
         }
     }
-    // With `wait`, wait until those services run with the new values.
     secret_delivery::follow(&mut session, &before, &secrets, names, wait).await?;
     session.changed(&reply, format!("{noun} {listed} {verb} {done}"))
 }

@@ -2,7 +2,7 @@
 //! order. With `--requests`, it prints the requests that visitors send to the service.
 //!
 //! `disco` asks one node, which merges the lines of all nodes. If a node fails during `-f`, the
-//! command requests the last few seconds again, and skips the lines that it has printed already.
+//! command requests the last 30 seconds again, and skips the lines that it has printed already.
 
 use super::{log_tail::ReplicaTail, service};
 use crate::{
@@ -40,14 +40,15 @@ const CANNOT: &str = "cannot show the logs";
 /// from that period yet.
 const OVERLAP_MS: u64 = 30_000;
 const PAUSE: Duration = Duration::from_millis(500);
-/// Following a log resumes on a new connection without loss, so it gives up a silent one early.
+/// How long `-f` tolerates a silent connection. It can give up early, because it resumes on a new
+/// connection without losing lines.
 const FOLLOWED_SILENCE_MAX: Duration = Duration::from_secs(10);
 /// How long to wait before retrying if a node's log could not be read.
 const PAUSE_MISSING: Duration = Duration::from_secs(2);
 /// How long after `--until` earlier lines may still arrive.
 const LAST_LINES: Duration = Duration::from_secs(1);
-/// How long `-f` waits for the lines from which `--tail` chooses. If a node is slower, more lines are
-/// printed.
+/// How long `-f` waits for the lines from which `--tail` chooses. If a node is slower, more lines
+/// are printed.
 const TAIL_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Lines that arrive together are written together, up to this many bytes.
 const UNWRITTEN_MAX: usize = 32 * 1024;
@@ -486,17 +487,12 @@ impl Printer {
             has_prefix: !args.no_prefix,
             nodes,
             times: args.times,
-            // How far each task's log has been printed, to skip repeated lines after a reconnect.
             seen: PrintedOffsets::default(),
-            // The nodes whose log cannot be read, and that were already named in a warning.
             missing: BTreeSet::new(),
-            // Whether a node has deleted part of a log before it was read.
             has_gap: false,
-            // The nodes that have dropped older requests, and were already named in a warning.
             have_dropped: BTreeSet::new(),
             width: 0,
             unwritten: Vec::new(),
-            // If this is set, lines are collected here instead of being printed at once.
             held: None,
         }
     }

@@ -20,7 +20,8 @@ use crate::{
 use disco_model::{refusal::RefusalReason, volumes::copies::LATEST};
 use proto::v1::{self, write_request::Op};
 
-/// How long a finished backup waits for the cluster backup, which may have large images.
+/// After a volume's backup, the command waits this long for the backup of the cluster's state,
+/// which may have to upload large images.
 const CLUSTER_BACKUP_MAX: std::time::Duration = std::time::Duration::from_secs(180);
 
 /// Runs `disco volume backup`: backs up the volume `name` now, and waits for the result. The backup

@@ -105,9 +105,9 @@ fn cannot_import(name: &str, from: &str) -> String {
 /// only if the archive is complete.
 ///
 /// An import preserves extended attributes, even `security.capability`, and fails if the node
-/// cannot store one.
-/// A failed or interrupted import leaves nothing behind. An archive preserves ACLs and attributes
-/// if it is packed and unpacked with `tar --xattrs --xattrs-include='*'`, and without `--acls`.
+/// cannot store one. An archive keeps ACLs and attributes if it is packed and unpacked with
+/// `tar --xattrs --xattrs-include='*'`, and without `--acls`. A failed or interrupted import leaves
+/// nothing behind.
 async fn fill(
     mut session: ClusterSession,
     typed_name: &str,

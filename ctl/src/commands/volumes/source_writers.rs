@@ -13,8 +13,7 @@ const WRITES: u32 = 0o200;
 
 /// Returns a process that has a file under `folder` open for writing, like `postgres (process 12)`.
 pub fn find(folder: &Path) -> Option<String> {
-    // Collect all files that any process has open for writing. Compare inodes, because a container
-    // sees other paths.
+    // Collect all files that any process has open for writing.
     let mut writer_by_inode = BTreeMap::new();
     for process in entries(Path::new("/proc")) {
         for link in entries(&process.join("fd")) {

@@ -147,7 +147,7 @@ impl ComposeFolder {
         }
     }
 
-    /// Explains why a machine that has a node takes no backup.
+    /// Returns the error for a restore onto a machine that already has a node.
     pub fn node_exists_error(&self) -> Failure {
         let what = "this machine has a node already, and a restore makes a new one";
         Failure::negative(what).hint(format!(

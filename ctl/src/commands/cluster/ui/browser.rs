@@ -17,7 +17,7 @@ pub struct Redirect(PathBuf);
 
 impl Drop for Redirect {
     fn drop(&mut self) {
-        // If the file stays, its secret ends with this process.
+        // A leftover file is harmless: the address in it stops working when this process exits.
         let _ = fs::remove_file(&self.0);
     }
 }

@@ -193,7 +193,8 @@ struct Ui {
     context: Context,
     spawner: Spawner,
     cluster: Mutex<Cluster>,
-    /// Kept until the browser has followed it.
+    /// The temporary file that redirects the browser to the page. It is deleted once the page has
+    /// been requested.
     redirect_file: Mutex<Option<Redirect>>,
 }
 
@@ -243,8 +244,7 @@ impl Ui {
         let allow_stale = status.leader.is_none();
         let mut details = self.cluster().projects.get(project).cloned().unwrap_or_default();
         // Fetch the project's list of versions again only if its entry in the status has
-        // changed.
-        // `script_of` returns that entry.
+        // changed. `script_of` returns that entry.
         let status_entry = Some(script_of(status, project));
         if details.cached_for_status_entry != status_entry
             && let Ok(versions) = versions::read(&mut session.client, project, allow_stale).await

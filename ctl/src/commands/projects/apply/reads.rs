@@ -12,8 +12,8 @@ use crate::{
 use disco_model::projects::project::ProjectName;
 use proto::v1::{self, project_read::Query, read_request};
 
-/// Larger files of a version are read by themselves, because on a slow link they would make the
-/// other reads of their group time out.
+/// If a version's files are larger than this in total, they get a request of their own. On a slow
+/// link, they would otherwise make the other reads of the group time out.
 const GROUPED_FILES_BYTES_MAX: usize = 64 * 1024;
 
 /// Groups the reads that a command makes until its plan is complete. Call this before the command

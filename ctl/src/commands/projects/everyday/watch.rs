@@ -364,7 +364,8 @@ fn deleted(old: &Stamps, new: &Stamps) -> BTreeSet<PathBuf> {
 /// Returns the tasks to sync to. This includes tasks that have exited, because the edit may fix
 /// them.
 async fn tasks_of(session: &mut ClusterSession, rule: &WatchRule) -> Result<Vec<String>, Failure> {
-    // A rebuild brings back a service that was removed.
+    // Naming a service that does not exist is an error. A rule that rebuilds would deploy such a
+    // service again, so for that rule, select the whole project instead.
     let names = Vec::from_iter((!rule.rebuilds).then(|| rule.service.clone()));
     let status = selection::status(session, &names, false).await?;
     let tasks = status.services.iter().flat_map(|service| &service.tasks);

@@ -17,8 +17,10 @@ use proto::v1;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Defines `list KIND [-a]`. An object may vanish between its two calls, which then still print the
-/// others. A Docker that has ended meanwhile must not look empty.
+/// Defines the shell function `list KIND [-a]`, which lists Docker's objects of one kind and then
+/// inspects them. If an object vanishes in between, `inspect` fails but still prints the others.
+/// That failure is ignored only if Docker still answers, so that a stopped Docker does not look
+/// empty.
 const LIST: &str = r#"list() {
     all=$(docker $1 ls $2 -q)
     if [ -n "$all" ]; then docker $1 inspect $all || docker version >/dev/null; else echo '[]'; fi

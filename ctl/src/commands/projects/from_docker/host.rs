@@ -26,7 +26,8 @@ const INSTALLED: &str = "/usr/local/lib/disco/discod";
 const INSTALLED_VOLUMES: &str = "/var/lib/disco-runner/volumes";
 
 const LOG_IN_AGAIN_WITHIN: Duration = Duration::from_secs(120);
-/// Docker's snap has a /tmp of its own, but sees the home folders.
+/// The folders to try, in order, for a named pipe that Docker must mount. /tmp is not enough:
+/// Docker's snap package has a /tmp of its own, but sees the home folders.
 pub const PIPES: [&str; 3] = ["\"${TMPDIR:-/tmp}\"", "\"$HOME\"", "/run"];
 
 /// The folder for named pipes that is tried first.

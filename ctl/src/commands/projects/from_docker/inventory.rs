@@ -184,7 +184,7 @@ impl Inventory {
         self.networks.iter().any(|network| network["Name"] == name || network["Id"] == name)
     }
 
-    /// The bind mounts of a project's containers, and the folders around them.
+    /// Returns the host paths that a project's containers bind-mount, and all their ancestors.
     pub fn bound_paths(&self, project: &str) -> BTreeSet<&str> {
         let mut paths = BTreeSet::new();
         for (_, origin) in self.of_project(project).into_iter().flat_map(|it| self.mounts(it)) {
@@ -247,7 +247,8 @@ impl Inventory {
     }
 }
 
-/// Whether its files are in Docker's own folder. Other machines may write to any other volume.
+/// Returns whether `volume` keeps its files in Docker's own folder. Any other volume, such as one
+/// on NFS, may be written by other machines too.
 pub fn is_plain(volume: &Value) -> bool {
     matches!(text(&volume["Driver"]), "" | "local") && volume["Options"]["device"].is_null()
 }

@@ -21,7 +21,7 @@ use serde_json::{Map, Value};
 
 #[derive(Default)]
 pub struct StartList<'a> {
-    /// They get their restart policies back, and start if `former.runs`.
+    /// They get their restart policies back, and start if `saved_state.runs` is set.
     pub resumed: Vec<&'a Container>,
     /// They stay stopped, because the stack no longer has their services.
     pub orphans: Vec<&'a Container>,
@@ -93,7 +93,6 @@ impl<'a> StartList<'a> {
         // file asks for.
         let mut containers = inventory.of_project(&record.docker_project);
 
-        // Of two writers, the earlier one runs.
         containers.sort_by_key(|candidate| {
             let name = service_of(candidate, deployed);
             (

@@ -50,7 +50,7 @@ pub enum Outcome {
     Moved,
     /// Nothing is left to move, and a plain `up` starts the services.
     Unneeded,
-    /// Docker has nothing of the stack. The failure says what it has.
+    /// Docker does not have the stack, or is not installed. The failure is the error to report.
     NotFound(Failure),
     Declined,
 }

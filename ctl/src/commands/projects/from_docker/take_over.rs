@@ -407,9 +407,9 @@ impl Move<'_> {
     /// Completes the survey's plan for the move to the cluster, shows it, and returns whether the
     /// user confirms it. Changes nothing in Docker's stack or the cluster's services.
     ///
-    /// If the stack was in the cluster before and has since returned to Docker, `at_docker` is the
-    /// record of that. Docker's data is then known to be newer, so overwriting the cluster's
-    /// volumes needs no `--accept`.
+    /// `at_docker` is the record of an earlier move that has left the newest data with Docker,
+    /// because it was reversed or did not finish. Overwriting the cluster's volumes then needs no
+    /// `--accept`.
     ///
     /// # Errors
     /// A difference is not accepted, the cluster refuses the plan, or the node lacks disk space.
@@ -506,7 +506,7 @@ impl Move<'_> {
     /// Asks the cluster what the move would change, and adds all but routine updates to the
     /// survey's plan. The images are not copied yet, so the request has placeholders for them.
     ///
-    /// `at_docker` is the record of an earlier move, if the stack has since returned to Docker.
+    /// `at_docker` is the record of an earlier move that has left the newest data with Docker.
     async fn add_planned_changes(
         &mut self,
         survey: &mut Survey<'_>,

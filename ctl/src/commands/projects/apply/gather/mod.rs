@@ -93,7 +93,7 @@ impl Planner {
             plan = self.request_plan(session).await?;
         }
 
-        // `disco up -V` replaces anonymous volumes with empty ones. Show them in the plan, and
+        // `disco up -V` replaces anonymous volumes with fresh ones. Show them in the plan, and
         // remember them for the step that applies it.
         if is_up_command {
             let is_local_cluster = is_own_machine(&session.context);

@@ -81,7 +81,8 @@ pub struct Survey<'a> {
     pub images: BTreeMap<String, &'a Value>,
     /// The writable bind mounts, as the node has them.
     pub writable_paths: BTreeSet<&'a str>,
-    /// The plan's lines for everything except volumes: a subject, and what happens to it.
+    /// The plan's lines: a subject, and what happens to it. The caller adds those for the volumes
+    /// that are copied.
     pub lines: BTreeSet<(String, String)>,
     pub differences: Differences,
 }
