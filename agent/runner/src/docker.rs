@@ -9,7 +9,8 @@ use smol::Async;
 use std::{io, os::unix::net::UnixStream, path::Path};
 
 const HEAD_BYTES_MAX: usize = 8192;
-/// The events that change the list. Health checks cause a steady flow of others.
+/// The events that change Docker's list of containers. Others are filtered out, because health
+/// checks cause a steady flow of them.
 const EVENTS: [&str; 9] =
     ["create", "start", "die", "destroy", "rename", "pause", "unpause", "connect", "disconnect"];
 

@@ -2,8 +2,8 @@
 //! services). Disco's daemon sends it requests over a Unix socket. This file sets the runner up.
 //!
 //! The runner keeps running while the daemon restarts, so it still learns the tasks' exit codes,
-//! and their output still reaches their logs. Its only outgoing network connections are its tasks'
-//! health checks.
+//! and their output still reaches their logs. It opens TCP connections only to its own tasks, for
+//! example for health checks and `disco forward`.
 
 #![warn(unreachable_pub)]
 

@@ -35,10 +35,10 @@ pub(crate) enum Message {
     DaemonDisconnected {
         connection: u64,
     },
-    /// The runner is unpacking an image layer or working on a volume, and must not exit meanwhile.
-    /// `JobEnded` follows.
+    /// A job has begun, such as unpacking an image layer or working on a volume. The runner must
+    /// not exit or replace its binary meanwhile. `JobEnded` follows.
     JobStarted,
-    /// A program of `disco exec` has ended, or the work on a layer or volume is done.
+    /// The job that `JobStarted`, `Exec` or `Files` has announced is over.
     JobEnded,
     /// Asks the runner to replace itself with another version of `discod`.
     UpgradeRequested(UpgradeRequest),
@@ -75,7 +75,8 @@ pub(crate) enum Message {
     Cgroups(Sender<Option<Arc<Cgroups>>>),
     /// Asks for the folders that belong to Disco itself.
     OwnFolders(Sender<Vec<PathBuf>>),
-    /// Asks to run a program beside this task.
+    /// Asks for access to this task, to run a program in it or to connect to it. `JobEnded` must
+    /// follow, even if the answer is an error.
     Exec {
         task: TaskNumber,
         answer: Sender<Result<ExecTarget, String>>,
@@ -98,7 +99,7 @@ pub(crate) enum Message {
     /// This task has written to a new volume.
     VolumeWritten(TaskNumber),
     ShutDown(Shutdown),
-    /// Like `TaskEnded`, for an end that is in doubt (`shutdown.rs`).
+    /// Like `TaskEnded`, but a shutdown of the machine may have caused the exit.
     TaskEndedMaybeByShutdown(TaskNumber, TaskEvent),
     /// The links of this task are open.
     LinksOpened(TaskNumber),

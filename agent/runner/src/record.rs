@@ -34,8 +34,8 @@ const RECORD_BYTES_MAX: u64 = 4 * limits::SERVICE_SPEC_BYTES_MAX as u64;
 
 /// The name of the file that exists once a health check has passed.
 const HEALTHY_MARKER: &str = "healthy";
-/// The name of the file that exists while the task's end is in doubt (`shutdown.rs`). It is empty,
-/// so a full disk can take it.
+/// The name of the file that says that a shutdown of the machine may have ended the task (see
+/// `shutdown.rs`). It is empty, so that it can be created on a full disk.
 const MAYBE_SHUT_DOWN_MARKER: &str = "in-doubt";
 /// The name of the file with the `WithheldFiles` of a container's last start.
 pub(crate) const HELD: &str = "held";

@@ -18,10 +18,11 @@ use std::{
     time::Duration,
 };
 
-/// How long the report of a doubtful end waits for the signal that the daemon may be about to get.
+/// How long to wait before reporting a task's unexpected exit. If a shutdown has caused the exit,
+/// its signals reach the daemon and the runner in this time.
 pub(crate) const SIGNAL_SPREAD_MAX: Duration = Duration::from_millis(300);
-/// An end stays in doubt if the daemon has left at most this long before it. So long does systemd
-/// wait for a process by default.
+/// If the daemon disconnected at most this long before a task exits, a shutdown may be the cause of
+/// both. By default, systemd waits this long for a process to stop.
 pub(crate) const SHUTDOWN_DURATION_MAX: Duration = Duration::from_secs(90);
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -355,7 +355,7 @@ impl<'a> TarExtractor<'a> {
         path: Vec<u8>,
     ) -> io::Result<()> {
         // This process must be able to write into the folder until all files are unpacked.
-        // `extract` sets the final mode afterwards.
+        // `finish_folders` sets the final mode afterwards.
         self.set_file_metadata(folder, entry, entry.mode | 0o700)?;
         let default_acl = entry.xattrs.iter().find(|(name, _)| name == DEFAULT_ACL);
         let default_acl = default_acl.map(|(_, acl)| acl.as_slice().into());

@@ -20,7 +20,8 @@ use std::{
 
 /// The leaf group for the processes of this program.
 pub(super) const DAEMON_GROUP: &str = "disco-daemon";
-/// Part of the name of every group for a `disco exec` program, which runs in a task's environment.
+/// Part of the name of every group whose processes must not outlive the runner: those of
+/// `disco exec`, of health checks and of backups.
 pub(crate) const EXEC: &str = ".exec";
 /// The period of cpu.max, in microseconds.
 const PERIOD_US: u64 = 100_000;

@@ -236,7 +236,7 @@ async fn prepare_volume(
             .await
             .map_err(cannot(format!("use the volume {name}")))?;
     }
-    // A mirrored volume is replicated to other nodes.
+    // A mirrored volume is replicated to a second node.
     let path_copy = path.clone();
     let is_mirrored = helpers::unblock(move || storage::paths::is_mirrored(&path_copy)).await;
     if is_mirrored {
@@ -313,8 +313,8 @@ async fn wait_and_start_program(
 /// that builds it, connects its network and writes its record. Blocks the thread until then. The
 /// caller completes the start with `PendingContainer::finish`.
 ///
-/// `last_run` is the record of the task's previous run, whose ports and interface number are reused
-/// if possible. `used_ports` are the node's ports that running tasks have.
+/// `last_run` is the record of the task's previous run, whose ports are reused if possible.
+/// `used_ports` are the node's ports that running tasks have.
 ///
 /// # Errors
 /// A message for the user that says why the container cannot start. In that case, only its own
@@ -399,7 +399,8 @@ pub(crate) fn start(
 }
 
 /// Returns the number that the task's network interface on the machine should get if it is free.
-/// A restarted task keeps the number of its `last_run`.
+/// That is a hash of the task and the node, unless `last_run` was never cleaned up and so still has
+/// a number.
 fn interface_number_for(node: &NodeInfo, order: &TaskOrder, last_run: Option<&TaskFile>) -> u16 {
     match last_run.and_then(|task| task.network.as_ref()) {
         Some(network) => network.link,

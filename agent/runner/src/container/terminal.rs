@@ -63,12 +63,14 @@ fn open() -> io::Result<(File, File)> {
     Ok((master.into(), slave.into()))
 }
 
-/// Copies standard input, which is the terminal, to standard output, which is the task's log.
+/// Forks a background process that copies standard input, which is the terminal, to the task's log.
+/// The calling process exits at once.
 pub(super) fn read() -> Result<Infallible, RunnerError> {
     if let Fork::Child = syscall::fork().map_err(cannot("start the reader of its terminal"))? {
         let _ = set_name(c"disco-terminal");
         syscall::give_back_memory();
-        // Standard error is the same pipe, and has no buffer. A terminal ends with the error EIO.
+        // Both output streams lead to the log. Use standard error, because it has no buffer. Ignore
+        // the error: reading a terminal always ends with EIO.
         let _ = io::copy(&mut io::stdin(), &mut io::stderr());
     }
     exit(0)

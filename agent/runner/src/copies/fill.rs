@@ -37,7 +37,8 @@ use std::{
 
 /// A message names at most this many of the files that a restore has left out.
 const SKIPPED_NAMES_MAX: usize = 8;
-/// The work folder of a bind mount. It is inside, because the bind mount may be a disk of its own.
+/// The staging folder for restoring a bind mount. It is inside the mounted folder, because that may
+/// be a disk of its own.
 const STAGING_FOLDER_NAME: &str = ".disco-restore";
 /// The suffix of the file that records that the restore of a bind mount has finished.
 const FINISHED_MARKER_SUFFIX: &str = "new";

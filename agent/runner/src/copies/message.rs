@@ -99,13 +99,11 @@ impl BackupProcessRequest {
             snapshot_to_restore: order.restore_from.clone(),
             is_scheduled: order.is_automatic,
             verifies_whole_snapshot: order.verifies,
-            // Whether the volume has no backup yet.
             is_first: order.is_first,
             // An order has a `step` only if it is part of moving the volume to another node.
             is_move: order.step.is_some(),
             pause_ms: order.options.pause_ms,
             skip: order.options.skip.clone(),
-            // The volume's size limit, if it has one.
             size: order.size,
             // Whether the process may report a damaged repository as such. Old releases lack that.
             reports_damage: order.reports_damage,

@@ -56,8 +56,8 @@ enum Plan {
         /// In a first start: the delay of the first check, and the time of the program's start.
         delay: Option<(FirstCheckDelay, Duration)>,
     },
-    /// It ends with its first pass. A new task of an update must also answer a request; the instant
-    /// is when the task started.
+    /// A wait for open ports, which ends with its first pass. A new task of an update must also
+    /// answer a request. The `Instant` is when that task started.
     Ports(AwaitedPorts, Option<(Box<ResponseWatch>, Instant)>),
 }
 
@@ -65,7 +65,7 @@ enum Plan {
 /// connected.
 pub(crate) struct Checks {
     plan: Plan,
-    /// They must succeed before the first check.
+    /// The `post_start` hooks, which must succeed before the first check.
     hooks: Vec<LifecycleHook>,
     /// The task's secrets, which a check command needs. `None` if an earlier runner started the
     /// task. The daemon must then send the secrets again.

@@ -26,7 +26,8 @@ use std::{
 
 /// How many bytes of an HTTP response are read. The status line must fit into them.
 const ANSWER_BYTES: usize = 256;
-/// Of each container that has a relay of its own, and no address in the cluster's network.
+/// The address of a container that an old release has started with its own relay process, unless it
+/// has an address in the cluster's network.
 const RELAYED_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
 
 /// Checks whether the task accepts a connection. Returns `None` if the check was cancelled because

@@ -28,7 +28,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The pause between two measurements at the ceiling, or while a victim exits.
+/// The pause between two measurements while the tasks are at their `memory.high` limit, or while a
+/// victim exits.
 const URGENT_INTERVAL_MS: u64 = 100;
 /// The pause during a stall, or while a task grows on a tight machine.
 const LOW_MEMORY_INTERVAL_MS: u64 = 500;
@@ -58,7 +59,7 @@ struct ExitingVictim {
 /// memory runs out.
 pub(super) struct Guard {
     began: Instant,
-    /// If not, it only measures.
+    /// Whether the guard may stop workloads. Otherwise it only measures them.
     is_on: bool,
     has_host_counters: bool,
     tasks_group: Option<PathBuf>,

@@ -91,7 +91,7 @@ pub(super) fn may_swap(group: &Path) -> bool {
     })
 }
 
-/// What counts towards a group's ceiling, besides page cache.
+/// Returns the bytes that count towards a group's `memory.high` limit, without page cache.
 pub(super) fn usage_without_cache(group: &Path) -> Option<u64> {
     let cache = sum_counters(&read(group.join("memory.stat")), &["active_file", "inactive_file"]);
     Some(number(group.join("memory.current"))?.saturating_sub(cache))

@@ -43,7 +43,7 @@ impl GuardHandle {
         self.send(GuardMessage::SetEnabled(is_on));
     }
 
-    /// Returns when the guard is off, and has left no ceiling behind.
+    /// Returns when the guard is off, and has lifted the tasks' `memory.high` limit.
     pub(crate) async fn switch_off(&self) {
         self.switch(false);
         self.report().await;

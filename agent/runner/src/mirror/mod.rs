@@ -523,8 +523,8 @@ fn kill_tasks_using(resource: &Resource, runner: &Path, kill: Kill) -> io::Resul
     Ok(())
 }
 
-/// Ends this node's DRBD resources when its daemon has gone for good. `runner` is the runner's
-/// folder.
+/// Ends this node's DRBD resources when the machine shuts down, or the node stops for good.
+/// `runner` is the runner's folder.
 ///
 /// A resource with frozen writes is ended by force, which kills its tasks: nobody would resume it,
 /// so they could never exit. The others are ended in an orderly way, but only if `tasks_run` is

@@ -28,8 +28,9 @@ use std::{
     thread,
 };
 
-/// The backup of a folder of the node has its lock and its spool where a volume of this name would.
-/// The number keeps them apart.
+/// The placeholder volume name for a bind-mounted folder. Its backups keep their lock file and
+/// temporary files where a volume of this name would. Each folder has its own volume number, so
+/// their paths differ.
 const NODE_FOLDER: &str = "node-folder";
 
 /// One request of the daemon about a volume.

@@ -323,8 +323,8 @@ fn unenforced_limit_warnings(spec: &ServiceSpec, limits: Controllers) -> String 
 /// task's environment, and the variable shows that they are not processes of the task itself.
 pub(crate) const EXEC_VARIABLE: &str = "DISCO_EXEC=yes";
 
-/// Returns the environment variables by which administrators and the `sweep` module recognize a
-/// task's processes. Variables from other sources must not override them.
+/// Returns the environment variables by which administrators and the module `tasks::kill` recognize
+/// a task's processes. Variables from other sources must not override them.
 pub(crate) fn identifying_variables(
     node: &NodeInfo,
     order: &TaskOrder,

@@ -148,9 +148,9 @@ impl NewVolumeWatch {
         })
     }
 
-    /// Returns the delay of the task's first health check on a new volume, if it gets one. Database
-    /// images initialize such a volume with a temporary server, on which a check could pass too
-    /// early. Only a command can reach that server, so checks over TCP and HTTP are never delayed.
+    /// Returns the delay of the task's first health check, if it gets one, and the time on
+    /// CLOCK_MONOTONIC from which the delay counts. Database images initialize a new volume with a
+    /// temporary server, on which a check could pass too early.
     pub(crate) fn check_delay(&self) -> Option<(FirstCheckDelay, Duration)> {
         Some((self.baseline.check_delay?, Duration::from_millis(self.baseline.began_ms)))
     }

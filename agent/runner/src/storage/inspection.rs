@@ -74,8 +74,8 @@ fn is_empty(name: &str, path: &Path) -> bool {
         && with_all_files(|| is_filled(&data_folder)).is_ok_and(|is_filled| !is_filled)
 }
 
-/// Whether nothing was ever added to this folder or removed from it. Then no service has emptied
-/// it: it has replaced the real one.
+/// Returns whether nothing was ever added to this folder or removed from it. No service can have
+/// emptied such a folder, so it must be a new one in place of the folder with the data.
 fn is_untouched(folder: &fs::Metadata) -> bool {
     folder
         .created()

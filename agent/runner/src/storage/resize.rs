@@ -113,9 +113,8 @@ pub(crate) fn prepare_blocking(
     Ok(())
 }
 
-/// Whether a task is waiting for this lock. A process holds the lock while it copies the volume
-/// (see [`BACKUP_LOCK`]). A waiting task makes the lock file non-empty, to ask that process to
-/// stop.
+/// Returns whether the backup or restore that holds `copy_lock` (see [`BACKUP_LOCK`]) has been
+/// asked to stop. Whoever must resize or unmount the volume asks by making that file non-empty.
 pub(crate) fn is_stop_requested(copy_lock: &File) -> bool {
     copy_lock.metadata().is_ok_and(|metadata| metadata.len() > 0)
 }

@@ -1,5 +1,5 @@
-//! Runs the file system tools that are installed on the node: the programs of e2fsprogs,
-//! `mkfs.xfs` and `blkid`.
+//! Runs the file system tools that are installed on the node: the programs of e2fsprogs, `mkfs.xfs`
+//! and `blkid`. Also runs `modprobe` for mirrored volumes.
 
 use std::{
     fs::File,

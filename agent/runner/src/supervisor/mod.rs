@@ -62,7 +62,8 @@ struct Daemon {
 }
 
 pub(crate) struct Supervisor {
-    /// `None`: no daemon has connected yet, and no task is recorded.
+    /// The node that the tasks belong to. `None`: this runner is a system service, and no daemon
+    /// has connected yet.
     node: Option<NodeId>,
     context: RunnerContext,
     output: Arc<LogWriterHandle>,
@@ -71,8 +72,8 @@ pub(crate) struct Supervisor {
     daemon: Option<Daemon>,
     calls: CallQueue,
     running: BTreeMap<TaskNumber, RunningTask>,
-    /// The number of background jobs in progress. A job is a program of `disco exec`, the unpacking
-    /// of a layer, or the building of a container.
+    /// The number of background jobs in progress. Examples are a program of `disco exec`, a health
+    /// check, a backup, the unpacking of a layer, and the setup of a task.
     background_jobs: usize,
     /// All programs of `disco exec` end when this channel is closed. The supervisor closes it by
     /// replacing it with a new channel.

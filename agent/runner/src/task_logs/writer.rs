@@ -247,8 +247,8 @@ impl LogWriter {
                         source.write_loss_notice();
                     }
                 }
-                // These are replies to our own requests. The functions that send those requests
-                // handle them, so nothing is left to do here.
+                // These are never queued: `begin` consumes `Begin`, and `report_ready` consumes
+                // `Resume`.
                 ToLogWriter::Begin { .. } | ToLogWriter::Resume => {}
             }
             // If the alarm has fired, stopping it involves telling the runner that the disk works

@@ -1,5 +1,5 @@
-//! The network of containers on a node that runs as root: interfaces, firewall rules and the
-//! switch.
+//! The network of containers: interfaces, firewall rules, the switch that routes between them, and
+//! the relay that connects a rootless node's switch to the machine.
 
 pub(super) mod attachment;
 pub(super) mod cleanup;

@@ -476,9 +476,9 @@ pub(crate) struct OpenMerge {
 }
 
 impl OpenMerge {
-    /// Copies this volume's files into the subfolder `self.below` of `volume`, together with the
-    /// record of which files were uploaded. `notes` is the folder with the destination volume's
-    /// metadata. A file there records the finished merge, so that it is not repeated.
+    /// Copies this volume's files into `self.subfolder` of `volume`, together with the record of
+    /// which files were uploaded. `notes` is the folder with the destination volume's metadata. A
+    /// file there records the finished merge, so that it is not repeated.
     pub(in crate::container) fn carry_out(&self, volume: &Path, notes: &Path) -> io::Result<()> {
         let done_note = notes.join(&self.name);
         let below = Path::new(&self.subfolder);

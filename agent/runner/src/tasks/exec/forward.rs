@@ -42,9 +42,9 @@ pub(super) async fn forward_input(
     Ok(())
 }
 
-/// Returns when the other side has closed the connection. This check is needed because `relay`
-/// stops reading from the connection whenever the program is not reading its input. `relay` would
-/// then not notice that the connection has closed.
+/// Returns when the other side has closed the connection. `forward_input` alone may not notice
+/// that, because it stops reading from the connection whenever the program is not reading its
+/// input.
 pub(super) async fn until_hang_up(stream: &Async<UnixStream>) -> io::Result<()> {
     while !syscall::is_hung_up(stream)? {
         async_io::Timer::after(HANG_UP_POLL_INTERVAL).await;

@@ -40,7 +40,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 static CHANGES: LazyLock<(Sender<()>, Receiver<()>)> = LazyLock::new(|| async_channel::bounded(1));
 
-/// Waits until a relay has been started, or has begun to fail.
+/// Waits until a relay has been started, has begun to fail, or has recovered.
 pub(crate) async fn until_changed() {
     let _ = CHANGES.1.recv().await;
 }
@@ -48,7 +48,7 @@ pub(crate) async fn until_changed() {
 pub(in crate::container::network) struct Relay {
     pub edge: File,
     switch: File,
-    /// The runner's.
+    /// The runner's folder.
     folder: PathBuf,
     /// The node's address on its machine.
     host: IpAddr,

@@ -119,7 +119,7 @@ impl SharedSwitch {
 /// the caller may connect.
 #[derive(Default)]
 pub(crate) struct Switch {
-    /// The runner's.
+    /// The runner's folder.
     folder: PathBuf,
     namespace: Option<SwitchNamespace>,
     /// An earlier runner has made the namespace, so its containers are connected.
@@ -130,10 +130,10 @@ pub(crate) struct Switch {
     exited_addresses: BTreeSet<Ipv4Address>,
     policy: Policy,
     requested_forwards: Vec<PortForward>,
-    /// What the rules have. `None`: not known.
+    /// The forwards that the installed rules contain. `None`: they are unknown or outdated.
     installed_forwards: Option<Vec<PortForward>>,
     listeners: Vec<OwnedFd>,
-    /// As in the last order.
+    /// Each task's ports that only the node's own programs may use, as in the last `SwitchOrder`.
     closed_ports: BTreeMap<TaskNumber, Vec<u16>>,
     nodes: Vec<AddressRange>,
     trouble: SwitchProblem,

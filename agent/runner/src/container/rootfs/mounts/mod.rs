@@ -48,8 +48,8 @@ pub(in crate::container) struct OpenedMounts<'a> {
 
 pub(in crate::container) struct OpenedMount<'a> {
     mount: &'a PlannedMount,
-    /// `None`: the image's own folder, a link to the daemon's socket, or a part that [`fill`] has
-    /// not prepared yet.
+    /// `None`: the image's own folder, a link to the daemon's socket, or a part or subpath that
+    /// [`fill`] has not opened yet.
     detached_mount: Option<OwnedFd>,
     /// Parts that the container must not see, relative to the source.
     hidden: Vec<PathBuf>,

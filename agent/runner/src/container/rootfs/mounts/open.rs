@@ -105,8 +105,8 @@ fn should_mount(root: &RootPlan, mount: &PlannedMount, has_socket_folder: bool) 
         // folder is missing, the container normally starts without it. But a task that uses the
         // key-value store (`keys`) needs it. Return `true` then, so that the start fails.
         MountOrigin::DaemonSockets(_) => has_socket_folder || options.keys.is_some(),
-        // A container that joins another task's network also mounts some of that task's files, such
-        // as /etc/hosts. The other task may have replaced the file with a symbolic link.
+        // A container that joins another task's network also mounts that task's /etc/resolv.conf.
+        // The other task may have replaced the file with a symbolic link.
         MountOrigin::Task(task) if file_of_task(&root.host_paths, *task, &mount.path).is_err() => {
             eprintln!(
                 "disco: {} is not shared with the service whose network this container uses: it is \
@@ -170,7 +170,7 @@ fn open_source<'a>(
                 });
             }
         }
-        // A file that another task shares with this one, such as its /etc/hosts.
+        // The /etc/resolv.conf of the task whose network this container shares.
         MountOrigin::Task(task) => {
             let file = file_of_task(host_paths, *task, &mount.path);
             open.detached_mount =
@@ -316,8 +316,8 @@ fn open_merges(volumes_folder: &str, mount: &PlannedMount) -> Result<Vec<OpenMer
     Ok(merges)
 }
 
-/// Opens the folder of a task's key socket without following symbolic links. The daemon owns the
-/// folder, and must not be able to redirect root to another path.
+/// Opens the folder with the daemon's sockets for `task`, without following symbolic links. The
+/// daemon owns the folder, and must not be able to redirect root to another path.
 fn open_socket_folder(host_paths: &HostPaths, task: u64) -> io::Result<OwnedFd> {
     let path = format!("{}/{task}", key_socket::FOLDER);
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;

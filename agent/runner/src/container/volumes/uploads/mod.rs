@@ -549,7 +549,7 @@ fn path_of(name: &ByteVec) -> &Path {
     Path::new(OsStr::from_bytes(name))
 }
 
-/// Like `Path::join`, which would add a slash for an empty `name`.
+/// Like `Path::join`, but adds no trailing slash if `name` is empty.
 pub(in crate::container) fn join(top: &Path, name: &Path) -> PathBuf {
     if name.as_os_str().is_empty() { top.to_owned() } else { top.join(name) }
 }

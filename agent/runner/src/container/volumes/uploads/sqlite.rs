@@ -130,7 +130,8 @@ impl UploadDelivery<'_> {
         Ok(replaced.into_iter().collect())
     }
 
-    /// Like `now`, for a name that its suffix may have made too long for the file system.
+    /// Like `content_in_volume`, but returns `None` if the name is too long for the file system,
+    /// which a suffix such as `-journal` can cause.
     fn content_in_volume_if_name_fits(&self, name: &ByteVec) -> io::Result<Option<Content>> {
         match self.content_in_volume(path_of(name)) {
             Err(error) if error.kind() == ErrorKind::InvalidFilename => Ok(None),
