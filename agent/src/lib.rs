@@ -1,8 +1,8 @@
 //! `discod`: one node of a Disco cluster.
 //!
-//! The daemon works in one loop: `Input → Replica (pure) → Effect → drivers → Input`. `model` holds
-//! the shared types, `logic` decides, `drivers` carry out the decisions, and `daemon` connects
-//! them.
+//! The daemon works in one loop: `Input → Replica (pure) → Effect → drivers → Input`. The crate
+//! `disco_model` holds the shared types, and `disco_core::logic` decides. In this crate, `drivers`
+//! carry out the decisions, and `daemon` connects the parts.
 
 #![warn(unreachable_pub)]
 // The thread that answers peers and clients must not wait for a disk: see `clippy.toml`.

@@ -40,7 +40,7 @@ pub(super) struct DiskCleaner {
     pub fetches: Arc<Fetches>,
     pub images: Arc<Images>,
     pub replica: ReplicaHandle,
-    /// The cluster's projects when the build cache last had nothing of any other project.
+    /// The hashes of the cluster's projects at the last complete cleanup of the build cache.
     pub cleaned_for: Option<Vec<u64>>,
 }
 

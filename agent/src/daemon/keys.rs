@@ -13,8 +13,8 @@ use futures_lite::future::or;
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 /// How often to check whether the certificate must be renewed. A certificate is valid for 30 days.
-/// The actual pause is a random fraction of this interval, so that nodes that were created together
-/// do not all renew at the same time.
+/// The actual pause is random, between half and all of this interval, so that nodes that were
+/// created together do not all renew at the same time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// The wait after the first failed renewal. It is short, because the process may have just started
 /// and may not know the leader yet.

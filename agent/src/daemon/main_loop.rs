@@ -58,15 +58,16 @@ pub(crate) struct MainLoop {
     pub inbox: Inbox,
     pub handle: ReplicaHandle,
     pub peers: Peers,
-    /// If the store is damaged, the node takes no seat.
+    /// Writes the Raft log. If the store was damaged at startup, every write fails.
     pub store: StoreHandle,
     pub disk: DiskQueue,
     /// Whether the tasks go on when the daemon is asked to stop.
     pub keeps_tasks: bool,
-    /// See `Effect::LeaveRepositories`.
+    /// The running backups and restores that use storage other than a node's repository, such as a
+    /// bucket. They are cancelled when this node stops being the leader.
     pub bucket_backups: Vec<smol::Task<()>>,
     pub pruning: Option<smol::Task<()>>,
-    /// See `Effect::AskForPolls`.
+    /// The background job that tells the tasks of `cluster.deploy` to check for new commits.
     pub polls: Option<smol::Task<()>>,
     pub provider: Option<Provider>,
     pub runtime: TaskRuntime,

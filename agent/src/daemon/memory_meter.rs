@@ -20,11 +20,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// After a task has started, so many measurements follow quickly. The next update may come soon.
+/// How many measurements are taken in quick succession after a task has started.
 const QUICK_MEASUREMENTS: u32 = 8;
 const QUICK_EVERY: Duration = Duration::from_secs(1);
 const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
-/// An older runner logs each request that it does not know.
+/// How long to wait before repeating a request that the runner has rejected. An older runner logs
+/// each request that it does not know.
 const OLD_RUNNER_ASKED_EVERY: Duration = Duration::from_secs(60);
 
 pub(super) struct MemoryMeter {
@@ -33,7 +34,7 @@ pub(super) struct MemoryMeter {
     task_starts: Receiver<()>,
     quick_left: u32,
     refused_at: Option<Instant>,
-    /// It stands in while the runner does not answer.
+    /// The runner's last report, which is used again while the runner does not answer.
     last: MemoryReport,
 }
 

@@ -57,11 +57,12 @@ pub(super) struct SelfTest {
     pub spawner: Spawner,
     pub memory: MemoryMeter,
     pub history: Arc<History>,
-    /// What holds as long as this process runs.
+    /// A problem that lasts until the daemon restarts, such as a damaged store.
     pub lasting: Option<NodeCondition>,
 }
 
-/// A test of disks. A hung disk holds a thread, so no further test begins before it has ended.
+/// A repeated test of disks. A hung disk blocks a thread, so a test starts only after the previous
+/// one has ended.
 #[derive(Default)]
 struct DiskTest {
     running: Option<(smol::Task<Vec<DiskState>>, Instant)>,
@@ -133,7 +134,8 @@ impl SelfTest {
             if tested_at.is_none_or(|at| at.elapsed() >= EVERY - SOON) {
                 tested_at = Some(Instant::now());
                 self.memory.measure().await;
-                // A process that is just being replaced fails one test.
+                // Report only the problems that the previous test has found too, because a process
+                // that is just being replaced fails one test.
                 let result = self.test_processes().await;
                 process_conditions = result
                     .iter()
@@ -141,13 +143,15 @@ impl SelfTest {
                     .cloned()
                     .collect();
                 suspected = result;
-                // An older runner logs each request that it does not know.
+                // Look for other programs that write to the tasks' folders. After a failure, ask
+                // less often, because an older runner logs each request that it does not know.
                 if !has_writers_failed || round % MIRRORS_EVERY_ROUNDS == 0 {
                     let result = Box::pin(self.second_writers()).await;
                     has_writers_failed = result.is_none();
                     writers = result.unwrap_or(writers);
                 }
-                // A person may install the module at any time.
+                // Check now and then whether this node can mirror volumes, because a user may
+                // install the DRBD kernel module at any time.
                 if mirrors.is_none() || round % MIRRORS_EVERY_ROUNDS == 0 {
                     let result =
                         with_timeout(ANSWERS_WITHIN, self.runner.mirror_support()).await.flatten();
@@ -163,7 +167,8 @@ impl SelfTest {
                 .results(|| self.test_data_dir(), &self.data_dir.display().to_string())
                 .await;
 
-            // At first the replica may not have applied the entries that name pushed images.
+            // Clean nothing in the first seconds. The replica may not have applied the log entries
+            // that list the pushed images yet, so those images would seem unused.
             let mut next = NextStep::Nothing;
             if began.elapsed() >= SETTLED_AFTER {
                 let before = cleaner.free();
@@ -187,7 +192,8 @@ impl SelfTest {
                 .results(|| self.test_runners_disks(), "a folder that tasks mount")
                 .await
             {
-                // The runner may see a failure that the daemon does not.
+                // Add the tasks' disk unless it is listed already. Add it anyway if only the runner
+                // has seen it fail.
                 if disks.iter().all(|listed| {
                     listed.device != task_disk.device
                         || listed.failure.is_none() && task_disk.failure.is_some()
@@ -199,7 +205,8 @@ impl SelfTest {
             // Collect the conditions of this round.
             let mut conditions: Vec<NodeCondition> =
                 self.lasting.iter().chain(&process_conditions).cloned().collect();
-            // `disco up` must learn of this before its services count as ready.
+            // Report a closed public port at once, because `disco up` must learn of it before its
+            // services count as ready.
             let ingress = self.ingress.facts();
             if ingress.has_closed_port {
                 conditions.extend(ingress.problem.map(NodeCondition::PortClosed));
@@ -219,7 +226,8 @@ impl SelfTest {
                 conditions.push(NodeCondition::LacksImages(lacking));
             }
             conditions.truncate(CONDITIONS_MAX);
-            // A leader may still have the list of the daemon before this one.
+            // Always report in the first round, because the leader may still have the conditions
+            // that the previous daemon reported.
             if conditions != last_reported || round == 1 {
                 self.replica.report(Input::Conditions(conditions.clone()));
             }

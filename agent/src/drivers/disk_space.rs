@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Whoever still needs the room asks again within this time.
+/// A request expires after this time. Whoever still needs the space asks again before then.
 const WANTED_FOR: Duration = Duration::from_secs(45);
 
 #[derive(Debug)]

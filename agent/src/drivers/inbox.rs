@@ -1,6 +1,6 @@
 //! The queues through which all outside events reach the *replica*, each as an `Input`. The replica
-//! is this node's cluster logic, a state machine without I/O. The daemon's event loop (the *pump*)
-//! takes the inputs from the queues, and passes them to the replica.
+//! is this node's cluster logic, a state machine without I/O. The daemon's main loop takes the
+//! inputs from the queues, and passes them to the replica.
 
 use async_channel::{Receiver, Sender, TrySendError};
 use disco_model::{
@@ -20,7 +20,7 @@ use std::{
 
 /// Length of the `peers` queue. Each input holds at most one gRPC message.
 const PEERS_LANE: usize = 8;
-/// Length of the `requests` queue. When it is full, the next request is answered `Busy`.
+/// Length of the `requests` queue.
 const REQUESTS_LANE: usize = 128;
 
 /// Creates the handle and the inbox that receives its inputs.
@@ -33,16 +33,16 @@ pub fn open() -> (ReplicaHandle, Inbox) {
     (handle, Inbox { results: results_out, peers: peers_out, requests: requests_out })
 }
 
-/// The receiving end, read by the pump. There are three queues, because overload is handled
+/// The receiving end, read by the main loop. There are three queues, because overload is handled
 /// differently for each kind of input:
 ///
 /// - `results`: reports from this node's drivers, mostly results of the I/O actions (effects) that
 ///   the replica has ordered. An effect has at most one result, so the queue needs no bound. The
 ///   queue must never drop a report, because the replica might then wait for that report for ever.
-/// - `peers`: Raft messages. The queue is short. When it is full, the incoming stream waits, and so
-///   does its sender.
+/// - `peers`: messages from other nodes, mostly Raft's. The queue is short. When it is full, the
+///   incoming stream waits, and so does its sender.
 /// - `requests`: requests from users and nodes. When the queue is full, the caller gets `Busy` at
-///   once.
+///   once. Only a node's status report waits for space instead.
 pub struct Inbox {
     pub results: Receiver<Input>,
     pub peers: Receiver<Input>,
@@ -161,7 +161,7 @@ impl ReplicaHandle {
 
     /// Reports the result of an effect. This never fails and never waits.
     pub fn report(&self, input: Input) {
-        // A closed queue means that the pump has ended: the result is no longer needed.
+        // A closed queue means that the main loop has ended: the result is no longer needed.
         let _ = self.0.results.try_send(input);
     }
 

@@ -1,6 +1,6 @@
 //! Drivers do the daemon's I/O. The cluster logic decides on actions, called effects. The drivers
-//! perform these effects and report the results. Drivers make no decisions, and depend only on
-//! `model`.
+//! perform these effects and report the results. Drivers make no decisions for the cluster, and do
+//! not depend on the crate `disco_core`, which has that logic.
 
 pub mod acme;
 pub mod api;

@@ -1,11 +1,11 @@
-//! Runs the provider's script on the leader. Its executor exists only during a call, so a leader at
-//! rest has none.
+//! Runs the provider's script on the leader. The process that runs the script exists only during a
+//! call, so an idle leader has none.
 
 use disco_model::{base::ids::ClusterId, projects::secret::SecretValue};
 use disco_script::{ProviderModule, ProviderScript};
 use std::sync::{Mutex, PoisonError};
 
-/// Calls wait for each other, so that there is one executor for them at a time.
+/// Calls wait for each other, so that only one such process runs at a time.
 static TURN: Mutex<()> = Mutex::new(());
 
 /// Runs `work` with the user's provider script, which manages machines and DNS records, and stops

@@ -524,7 +524,7 @@ impl Sources {
                 .unwrap_or(limits::ALONE_AFTER_MS),
             on_stop: self.take("on_stop", RawValue::on_stop)?.unwrap_or_default(),
             runner: self.take_path("runner")?,
-            // DOCKER_HOST has a URL, which would pass for a relative path.
+            // Reject a URL like the one in `DOCKER_HOST`, which would pass for a relative path.
             docker: self
                 .take("docker", |raw| raw.text().filter(|path| !path.contains("://")).map(drop))?
                 .and(self.take_path("docker")?),
@@ -534,7 +534,8 @@ impl Sources {
                 cpus_milli: self.take("cpus", RawValue::cpus_milli)?,
                 disk: self.take("disk", RawValue::size)?,
             },
-            // A node that starts its own runner shares the machine with a person's programs.
+            // The guard is off by default on a node that starts its own runner, because such a node
+            // shares the machine with a person's programs.
             has_memory_guard: self
                 .take("memory_guard", RawValue::switch)?
                 .unwrap_or(self.settings.contains_key("runner")),

@@ -1,5 +1,5 @@
 //! Writes the daemon's human-readable log to stderr. A line looks like this:
-//! `2026-08-01T10:00:00.123Z INFO  crate::daemon: text`.
+//! `2026-08-01T10:00:00.123Z INFO  agent::daemon: text`.
 //!
 //! Other machines can cause a node to write many log lines. So there are limits on the length of a
 //! line, on the rate of lines, and on the size of the log file (an instance's `discod.log`).

@@ -119,8 +119,8 @@ pub(super) fn start_node(
     let keyring = if store.is_some() {
         keyring_of(&keys, &restored, identity.originating)?
     } else {
-        // The keyring may be the only one, so it stays. With it, `disco` believes this node when it
-        // says what is wrong.
+        // The store is damaged. Keep the keyring, because it may be the cluster's only copy. With
+        // it, the `disco` command still trusts this node, and can show the node's error.
         keys.trust.set_keyring(keys.files.keyring()?.as_ref()).map_err(KeysError::Keyring)?;
         None
     };
@@ -324,8 +324,9 @@ pub(super) fn start_node(
         service_manager,
     };
     let (looping, scripted) = (main_loop.run().boxed_local(), scripted.boxed_local());
-    // These futures hold values that must stay on one thread. If they were combined, each event
-    // would poll all of them, and try to accept a connection.
+    // Run these futures as separate tasks. If they were combined into one, each event would poll
+    // all of them, and try to accept a connection. They need a `LocalExecutor`, because they hold
+    // values that must stay on one thread.
     let ended = async move {
         let local = smol::LocalExecutor::new();
         let parts = [looping, served, scripted, applied].map(|part| local.spawn(part));

@@ -18,13 +18,12 @@ use std::sync::Arc;
 
 /// Handles the daemon's signals. The first stop signal begins a graceful shutdown, and a second one
 /// exits at once. A reload signal (SIGHUP) rereads the configuration and reruns the projects'
-/// scripts.
+/// scripts. `handle` leads to the node's decision logic, and `programs` keeps the daemon's binaries
+/// for upgrades.
 #[allow(
     clippy::disallowed_methods,
     reason = "`stay` writes only during a trial, on a helper thread"
 )]
-/// Waits for signals, and passes them to the node's decision logic through `handle`. `programs`
-/// keeps the daemon's binaries for upgrades.
 pub(super) async fn handle_signals(
     signals: Signals,
     handle: ReplicaHandle,

@@ -89,8 +89,8 @@ impl Registries<'_> {
     /// Returns the digest for the image `name` if it is already decided, so that neither a registry
     /// nor an upload is needed. In order of priority, that is:
     ///
-    /// - the previous digest, if `known.stay` forbids updates, as when a new leader reruns the
-    ///   script;
+    /// - the previous digest, if `known.keeps_digests` forbids updates, as when a new leader reruns
+    ///   the script;
     /// - the digest that the plan has pinned, or that of an image pushed to the cluster;
     /// - an earlier digest, if the pull policy or the apply says not to look for newer images.
     fn decided_digest(&self, name: &str, known: &KnownImages) -> Option<Digest> {

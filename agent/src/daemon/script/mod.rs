@@ -39,7 +39,8 @@ const HIDDEN_VARIABLES: [&str; 2] = ["DISCO_TOKEN", "NOTIFY_SOCKET"];
 /// The error of a call whose executor was ended because the node had too little memory.
 const OUT_OF_MEMORY: &str = "the node has too little memory left, so it stopped the script";
 
-/// What a script declares after it has caught that refusal is only its fallback.
+/// The warning for a plan in which `fetch()` was denied a secret. The script may have caught that
+/// error, and declared something else than it will with the secret.
 const PLAN_LACKS_SECRETS: &str = "fetch() got no secret for this plan, so the apply runs the \
                                   script again, and its result may differ from the plan; for an \
                                   exact plan, use a certificate with the permission `run`";
@@ -261,7 +262,7 @@ impl LaneWorker {
     async fn run(mut self) {
         while let Some(message) = self.next_message().await {
             match message {
-                // Each project has a lane, which would keep the memory of a call while it waits.
+                // Box the future, so that an idle lane does not keep the memory of a call.
                 LaneMessage::Call { id, call } => Box::pin(self.call(id, &call)).await,
                 LaneMessage::End | LaneMessage::EndForMemory | LaneMessage::EndIfIdle => {
                     self.stop()
@@ -301,8 +302,8 @@ impl LaneWorker {
     }
 
     /// Runs one call of a project's script, and reports the outcome to this node's cluster logic as
-    /// `ScriptFinished`, under the same `id`. If the call is cancelled, nothing is reported. If it is
-    /// stopped for lack of memory, it fails.
+    /// `ScriptFinished`, under the same `id`. If the call is cancelled, nothing is reported. If it
+    /// is stopped for lack of memory, it fails.
     async fn call(&mut self, id: u64, call: &ScriptCall) {
         let new_log = || ScriptLog::new(self.node_facts.api.clone(), call.project.clone());
         let log = self.log.get_or_insert_with(new_log).clone();
@@ -438,9 +439,9 @@ impl LaneWorker {
                     Ok(declaration) => declaration,
                     Err(reason) => return Ok(Err(reason)),
                 };
-                // Stop the script's process unless it has hooks to run (timers, event handlers, or
-                // the role hooks `leader` and `follower`), so that its memory does not add to that
-                // of the lookups, downloads and starts that follow.
+                // Stop the script's process after a plan, or if it has no hooks to run (timers,
+                // event handlers, or the role hooks `leader` and `follower`). Its memory then does
+                // not add to that of the lookups, downloads and starts that follow.
                 if is_plan(call) || report.registrations.is_empty() && !host.has_role_hooks() {
                     host.stop();
                 }

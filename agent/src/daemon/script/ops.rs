@@ -69,9 +69,11 @@ pub(super) struct ScriptFunctions {
     in_configure: bool,
     /// A person has typed the code, in `disco eval` or `disco repl`.
     is_interactive: bool,
-    /// The state checks them too, but by then an administrator may have applied other modules.
+    /// What the script may do; `None` allows everything. The cluster checks each write too, but by
+    /// then an administrator may have deployed another script with more permissions.
     permissions: Option<Permissions>,
-    /// A plan leaves no trace, and pipelines make plans for changes that nobody has read yet.
+    /// Whether `fetch()` gets no secrets. This is set in a plan without the permission `run`,
+    /// because CI pipelines make plans for changes that nobody has reviewed yet.
     hides_secrets: bool,
     has_hidden_secrets: Cell<bool>,
     /// See `ScriptReport::refusal`.
@@ -84,11 +86,11 @@ pub(super) struct ScriptFunctions {
     request_client: u64,
     sequence: Cell<u64>,
     stopped_timers: RefCell<Vec<u32>>,
-    /// The script's log, and the name of the hook there. Plans and expressions leave no trace in it.
+    /// The script's log, and the hook's name in it. `None` for plans and for `disco eval`.
     log: Option<(ScriptLog, String)>,
     /// See `ScriptReport::output`.
     output: Option<RefCell<String>>,
-    /// By service and port.
+    /// The proxies through which the script reaches services, by service and port.
     proxies: RefCell<BTreeMap<(String, u32), ServiceProxy>>,
 }
 
@@ -144,7 +146,6 @@ impl ScriptFunctions {
             log: is_logged.then(|| (log, call.name.clone())),
             // Collect what the script prints only if a user is waiting to see it.
             output: call.is_awaited.then(RefCell::default),
-            // The proxies through which the script reaches services, by service and port.
             proxies: RefCell::default(),
         }
     }

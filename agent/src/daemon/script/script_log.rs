@@ -22,7 +22,7 @@ use std::{
 pub(super) struct ScriptLog {
     api: Arc<Api>,
     project: ProjectName,
-    /// If this is not empty, a task is about to write it.
+    /// The text that waits for the disk. If it is not empty, a background flush is pending.
     unwritten: Arc<Mutex<String>>,
 }
 

@@ -80,8 +80,8 @@ pub(crate) async fn look_around(
 
             let now = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
 
-            // An outsider is not among the seeds, and never creates the cluster. That rule applies
-            // only to an image with a project, because other configurations may list just the other
+            // A node that is not among the seeds never creates the cluster. That rule applies only
+            // to an image with a project, because other configurations may list just the other
             // nodes.
             findings.is_not_a_seed = seeds_are_unavailable
                 || (findings.is_not_a_seed && image.is_some_and(MachineImage::has_project));

@@ -34,7 +34,8 @@ pub(in crate::daemon) enum ImageError {
 pub(in crate::daemon) struct MachineImage {
     pub authority: Authority,
     pub token: JoinToken,
-    /// Only an image with a project has it.
+    /// The join token for machines that other people contribute. Only an image with a project has
+    /// one.
     volunteers: Option<JoinToken>,
 }
 

@@ -263,7 +263,7 @@ fn check(
     if admitted.node != node.to_string() {
         return Err(bad_reply("it is for a different node"));
     }
-    // Install the certificate in a temporary `Trust`. This runs the checks that TLS will make
+    // Install the certificate in a temporary `TlsTrust`. This runs the checks that TLS will make
     // later, so a bad certificate is noticed before any file is written.
     let trust = disco_pki::TlsTrust::new();
     trust

@@ -24,7 +24,8 @@ const ANSWER_BYTES_MAX: u64 = 8 * 1024;
 pub(crate) struct NameProblem {
     /// The reason and how to correct it, as a message for the user.
     pub why: String,
-    /// If so, the authority may still reach the cluster from outside.
+    /// Whether DNS has an address for the name. If so, the authority may still reach the cluster
+    /// from outside.
     pub has_address: bool,
 }
 

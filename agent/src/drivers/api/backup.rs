@@ -56,8 +56,8 @@ pub(super) async fn make(api: &Api, index: u64) -> Result<Replies<v1::BackupPiec
     Ok(Box::pin(stream::iter(starts.map(piece_at).map(Ok))))
 }
 
-/// Stores the backup and its images in a place, and reports the result to the replica as
-/// `BackupUploaded`.
+/// Uploads the backup and its images to the backup storage, in the background. Reports the result
+/// to the replica as `BackupUploaded`.
 pub fn upload(api: &Arc<Api>, id: u64, (access, backup): (RepositoryAccess, PlainBackup)) {
     let spawner = api.peers.spawner();
     let api = api.clone();
@@ -133,7 +133,8 @@ fn store_files(storage: &dyn PlaceFiles, backup: PlainBackup) -> io::Result<()> 
     Ok(())
 }
 
-/// The leader's side of a `PlaceFolder`.
+/// The leader's connection to the node that stores the cluster's backups in a folder
+/// (`PlaceFolder`).
 struct FolderOfNode(smol::lock::Mutex<CopyEndpoint>);
 
 impl FolderOfNode {

@@ -44,7 +44,7 @@ use tonic::{Status, Streaming};
 /// The shortest and the longest pause between two looks at a build that has not begun.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// After this long without output, ask whether the cluster has given the build's node up.
+/// After this long without output, check whether the build's service still exists.
 const SILENCE: Duration = Duration::from_secs(5);
 const PIECE: usize = 16 * 1024;
 
@@ -227,8 +227,8 @@ impl Build {
 
 impl Drop for Build {
     fn drop(&mut self) {
-        // If this fails, the node still ends the task: with its program, or when none has come for
-        // a minute.
+        // Remove the build's service. If that fails, the node still ends the task when the builder
+        // exits, or after a minute if the builder was never started.
         let api = self.api.clone();
         let remove = Op::ServiceRemove(v1::ServiceName { name: self.service.clone() });
         self.api.peers.spawner().0.spawn(async move { write(&api, None, remove).await }).detach();

@@ -123,7 +123,7 @@ impl Api {
         Box::pin(self.forward_to(leader, &address, principal, sender, request)).await
     }
 
-    /// Answers a request that another manager forwarded.
+    /// Answers a request that another node has forwarded.
     ///
     /// # Errors
     /// The request was refused. The error code is `elsewhere` if another node is the leader.

@@ -16,7 +16,8 @@ use proto::{
 use std::{sync::Arc, time::Duration};
 use tonic::Status;
 
-/// A step that takes longer goes on, and later looks show its result.
+/// How long to wait for a step. The runner continues a step that takes longer, and later status
+/// requests show its result.
 const STEP_TIMEOUT: Duration = Duration::from_secs(25);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -55,6 +56,7 @@ pub(crate) fn order(
 
 /// Passes the leader's order about a mirror (a volume's live replica) to this node's runner, and
 /// returns its answer. Also starts fetching the images that the order lists.
+///
 /// # Errors
 /// The order cannot be decoded, or the runner refuses it or does not answer.
 pub(super) async fn here(api: &Api, call: &v1::MirrorCall) -> Result<v1::MirrorCall, Status> {

@@ -84,8 +84,8 @@ pub struct Api {
     tunnels: Arc<smol::lock::Semaphore>,
     /// Limits how many image files are sent at once.
     image_files: Arc<smol::lock::Semaphore>,
-    /// Locked while this node receives a snapshot or a program. Each needs megabytes of memory, so
-    /// the node receives only one at a time.
+    /// Locked while this node receives a snapshot, a program or a backup to restore. Each needs
+    /// megabytes of memory, so the node receives only one at a time.
     large_upload_lock: Mutex<()>,
     throttle: Throttle,
     artifacts: Artifacts,

@@ -1,5 +1,5 @@
-//! Moves a repository: the leader reads its files from one node, and gives them to another. They
-//! stay encrypted, and an interrupted transfer goes on with those that are missing.
+//! Moves a backup repository: the leader reads its files from one node or bucket, and writes them
+//! to another. They stay encrypted, and an interrupted transfer goes on with the missing ones.
 
 use super::{
     Api,
@@ -15,7 +15,7 @@ use proto::wire::refusal::{refuse, wrong_reply};
 use std::{collections::BTreeMap, sync::Arc};
 use tonic::Status;
 
-/// The keeper has this much of a file in memory.
+/// A file is copied in parts of this size, because each part is held in memory.
 const PART_BYTES: u64 = 8 * PIECE_BYTES as u64;
 /// Enough to list a million files.
 const ANSWERS_MAX: usize = 1024;
@@ -96,7 +96,8 @@ fn bytes_of(pieces: &[Vec<u8>]) -> u64 {
     pieces.iter().map(|piece| piece.len() as u64).sum()
 }
 
-/// Talks to a keeper as the process that makes a copy does.
+/// A client for the node or bucket that stores a repository. It sends the same requests as the
+/// process that backs up a volume.
 struct RepositoryClient(CopyEndpoint);
 
 impl RepositoryClient {

@@ -93,8 +93,8 @@ pub(crate) trait RepositoryStore: RepositoryStorage {
     /// The storage failed.
     fn room(&self, prunes: bool) -> io::Result<u64>;
 
-    /// Waits until nobody prunes the repository, or with `prunes` until nobody else uses it. That
-    /// holds while the result exists.
+    /// Locks the repository until the result is dropped: exclusively for pruning, and otherwise
+    /// shared. Waits for a conflicting lock. Returns `None` if there is nothing to lock.
     ///
     /// # Errors
     /// The storage failed.
@@ -102,7 +102,7 @@ pub(crate) trait RepositoryStore: RepositoryStorage {
         Ok(None)
     }
 
-    /// A file of this length has found no room.
+    /// Called when a file of this length does not fit, so that the storage can free space.
     fn lacks_room(&self, _length: u64) {}
 }
 

@@ -16,9 +16,9 @@ use std::{
 
 const UNFINISHED: &str = ".new-";
 
-/// A cluster's folder in a place, as the leader uses it. All calls block.
+/// A cluster's folder in a bucket or on a node, as the leader uses it. All calls block.
 pub(crate) trait PlaceFiles: Send + Sync {
-    /// After an error, an earlier file of this name is still there.
+    /// Writes or replaces a file. After an error, an earlier file of this name is still there.
     fn put_object(&self, name: &str, content: &[u8]) -> io::Result<()>;
     fn delete_object(&self, name: &str) -> io::Result<()>;
     /// The names and lengths of the files in the folder `below`, which ends with a slash.

@@ -60,8 +60,8 @@ pub struct DockerWatch {
 
 #[derive(Default)]
 struct KnownContainers {
-    /// Docker's last list. It stays while Docker hangs, but not when it ends: the next one may give
-    /// the addresses to other containers.
+    /// Docker's last list. It is kept while Docker hangs, but is dropped when Docker exits, because
+    /// a restarted Docker may give the addresses to other containers.
     containers: Option<BTreeMap<String, Container>>,
     trouble: Option<String>,
     table: Option<LinkTable>,

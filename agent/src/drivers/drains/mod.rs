@@ -33,7 +33,8 @@ use std::{
 
 const STACK_BYTES: usize = 512 * 1024;
 
-/// What the main loop has for each thread. A thread removes its entry when it ends.
+/// The inbox of each service's thread, with the orders that the thread has not read yet. A thread
+/// removes its entry when it ends.
 type Mail = BTreeMap<String, Vec<Option<DrainOrder>>>;
 
 #[derive(Clone)]

@@ -33,8 +33,8 @@ const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// How long the last output of an ended task may take to reach its log.
 const FINAL_OUTPUT_DELAY: Duration = Duration::from_secs(5);
-/// How long the node tries after the service's last task there has ended, and how long it shows a
-/// loss.
+/// How long this node keeps trying to send after the service's last task here has ended. Lost
+/// output is also reported as a problem for this long.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(15 * 60);
 
 enum Connection {

@@ -149,7 +149,8 @@ pub struct Images {
     /// See `Images::pin`.
     pins: Mutex<Vec<Weak<[Digest]>>>,
     transfer_permits: Semaphore,
-    /// The other nodes, from which this node can copy images. `None` if there are no other nodes.
+    /// The other nodes, from which this node can copy images. `None` only in tests, which open the
+    /// store without a cluster.
     neighbours: Option<Neighbours>,
     pushed: PushedImages,
     /// Locked while an image is being imported from an archive.
@@ -554,7 +555,7 @@ impl Images {
         pins.iter().filter_map(Weak::upgrade).collect::<Vec<_>>().concat()
     }
 
-    /// Whether something has just found no room.
+    /// Whether a recent request for disk space, by a push, a pull or a backup, is still unmet.
     #[allow(clippy::disallowed_methods, reason = "reads only the file system's counters")]
     pub(crate) fn lacks_room(&self) -> bool {
         self.store.room().is_ok_and(|left| self.room.missing(left).is_some())
@@ -654,7 +655,7 @@ impl Images {
     /// Runs `work` in a `discod __fetch` child process with `input` as its standard input, and
     /// returns the child's result. Passes on its progress and its requests for disk space.
     ///
-    /// The child retries network failures for `retry_limit`. The node's setting `patience`
+    /// The child retries network failures for `retry_limit`, unless `ImageSettings::patience`
     /// overrides that limit.
     async fn child_with(
         &self,

@@ -1,8 +1,8 @@
 //! Records which sources have proved that they have a file's content, and do not merely know its
 //! digest.
 //!
-//! All projects share the store and the runner's layers, and each may name a registry of its own. So
-//! a stored file saves a download only for a repository that is known to have it.
+//! All projects share the store and the runner's layers, and each may name a registry of its own.
+//! So a stored file saves a download only for a repository that is known to have it.
 //!
 //! A proof is an empty file, `proofs/HEX.HASH`, so processes add them without a lock. It is deleted
 //! with the blob `HEX`.
@@ -120,7 +120,8 @@ impl BlobStore {
             .collect()
     }
 
-    /// Waits until nobody else gives this layer to the runner. Dropping the file ends the turn.
+    /// Takes the lock for sending this layer to the runner, waiting if necessary. Dropping the file
+    /// releases the lock.
     pub(super) fn lock_layer(&self, layer: &Digest) -> io::Result<File> {
         let file = File::create(self.proofs.join(layer.hex()).with_extension("lock"))?;
         file.lock()?;

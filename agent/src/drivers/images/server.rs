@@ -15,8 +15,8 @@ impl Images {
         self.usable(digest, origin).await.map(|known| known.documents)
     }
 
-    /// Whether this node has the image, but not for `origin`. Then that registry must send it, even
-    /// if a project has pushed the same image.
+    /// Whether this node has the image, but does not know that the repository `origin` has it. The
+    /// image must then come from that repository, even if a project has pushed the same image.
     pub(crate) async fn withholds(&self, digest: Digest, origin: &str) -> bool {
         !self.pushed.is_shared(&digest)
             && self.complete_record(digest).await.is_some()
@@ -51,7 +51,8 @@ impl Images {
     }
 }
 
-/// Deletes a file that turns out to be damaged. Otherwise each push would leave it out as known.
+/// A reader that verifies its file's digest at the end, and deletes the file if it is damaged.
+/// Otherwise no push would replace the file, because pushes omit the layers that the node has.
 struct Checked {
     from: Option<HashingReader<File>>,
     digest: Digest,

@@ -1,8 +1,9 @@
 //! The gRPC connections to other nodes. All requests and messages to other nodes pass through here.
 //!
-//! There is one connection (a *link*) to each node. It opens with the first message, and closes
-//! after `IDLE_MAX` without traffic. Slow calls run in the background. Each reports its result as
-//! exactly one `Input` to the *replica*, which is this node's cluster logic.
+//! Raft messages and short calls share one connection (a *link*) to each node. It opens with the
+//! first message, and may be closed after `IDLE_MAX` without traffic. Reports, logs and other long
+//! streams have connections of their own. The calls that the *replica* (this node's cluster logic)
+//! orders run in the background, and report any result to it as an `Input`.
 
 mod callbacks;
 mod images;
@@ -193,8 +194,8 @@ impl Peers {
         });
     }
 
-    /// Sends this node's regular report to the first manager that answers. Reports the result as
-    /// `ReportAnswered` or `Removed`.
+    /// Sends this node's regular report to one manager after the other, until the leader answers.
+    /// Reports the result as `ReportAnswered` or `Removed`.
     pub fn report(
         &self,
         report: NodeReport,

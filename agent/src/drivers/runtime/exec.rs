@@ -1,6 +1,6 @@
 //! Opens a separate connection to the runner, the process that runs containers, for a single
-//! request: to run a program in a task (`disco exec`), to measure tasks (`disco top`), to work on a
-//! volume, or to get the hash of the runner's binary (`disco upgrade`).
+//! request: for example, to run a program in a task (`disco exec`), to measure tasks (`disco top`),
+//! to work on a volume, or to get the hash of the runner's binary (`disco upgrade`).
 
 use super::{RunnerLocation, connect::connect, renew};
 use disco_model::{
@@ -42,11 +42,12 @@ pub struct RunnerHandle {
     places: Arc<Semaphore>,
     location: RunnerLocation,
     node: NodeInfo,
-    /// How many more tests of its disks the runner is spared.
+    /// How many more calls of `disks` are skipped, because the runner did not answer one. The
+    /// requests about its network and about mirror support are skipped meanwhile too.
     skipped: AtomicU32,
 }
 
-/// After a test without an answer, this many are left out.
+/// How many calls of `disks` are skipped after one that got no answer.
 const SKIPPED_TESTS: u32 = 5;
 
 /// The connection to a program in the environment of a task. The program ends when this is dropped.
@@ -139,7 +140,7 @@ impl RunnerHandle {
     /// daemon starts exits when it has no tasks, so its absence is no error.
     ///
     /// # Errors
-    /// The service manager does not keep it running.
+    /// The runner is a system service, and cannot be reached.
     pub(crate) async fn ping(&self) -> io::Result<()> {
         match resident::connect(&self.runner).await {
             Ok(stream) => drop(
@@ -156,7 +157,7 @@ impl RunnerHandle {
     /// or is too old.
     pub(crate) async fn disks(&self) -> Vec<DiskState> {
         let Ok(stream) = resident::connect(&self.runner).await else { return Vec::new() };
-        // An older runner logs each request that it does not know.
+        // Ask less often after a failure: an older runner logs each request that it does not know.
         if self.skipped.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
             return Vec::new();
         }
@@ -189,7 +190,8 @@ impl RunnerHandle {
     /// not answer.
     pub(crate) async fn mirror_support(&self) -> Option<MirrorSupport> {
         if !self.is_service {
-            // It has the rights of this process, and may rest.
+            // This runner has the same privileges as the daemon, and may not be running. So answer
+            // without asking it.
             return Some(disco_runner::mirror::support());
         }
         let stream = resident::connect(&self.runner).await.ok()?;

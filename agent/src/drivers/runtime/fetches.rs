@@ -50,9 +50,11 @@ pub(crate) struct Fetches {
     report: EventCallback,
     image_usage: Mutex<Used>,
     task_fetches: Mutex<Begun>,
-    /// Held during each prefetch, so that tasks never wait for a place behind them.
+    /// Held during each prefetch. Prefetches thus use only one of the node's download slots, and
+    /// leave the others to tasks.
     prefetching: smol::lock::Mutex<()>,
-    /// The images whose prefetch has not ended. Each name of an image needs its own proof.
+    /// The images whose prefetch has not ended, by digest and name. The name counts too, because
+    /// each repository must prove that it has the image.
     queued: Mutex<BTreeMap<(Digest, String), Purpose>>,
     /// Protects the upcoming images from clean-ups, because a standby may wait for months.
     upcoming_pin: Mutex<Option<Arc<[Digest]>>>,

@@ -114,8 +114,8 @@ impl TaskRuntime {
         let _ = self.needs_switch.force_send(has_network);
     }
 
-    /// Closes the connection to the runner for good. The runner then knows that no daemon has seen
-    /// what ends from now on.
+    /// Closes the connection to the runner for good. If a task ends after this, the runner knows
+    /// that no daemon has seen it end.
     pub(crate) fn leave(&self) {
         self.calls.close();
     }

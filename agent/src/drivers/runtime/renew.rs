@@ -1,4 +1,5 @@
-//! Asks the runner to replace its own program while the tasks keep running. See `runner::renewal`.
+//! Asks the runner to replace its own program while the tasks keep running. The runner's side is in
+//! `disco_runner::renewal`.
 
 use disco_model::services::runner::{RenewResult, Request};
 use disco_os::{digest::Digest, frame, helpers, resident};

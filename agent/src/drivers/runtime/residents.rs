@@ -19,8 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How often to look: while a renewal waits for the daemon's first tables, while predecessors run,
-/// after a failure, and while only root can help, which may last for months.
+/// The pauses between two checks of the helpers. `recheck_delay` chooses one of them.
 const SOON: Duration = Duration::from_millis(200);
 const OFTEN: Duration = Duration::from_secs(2);
 const LONG_RECHECK_DELAY: Duration = Duration::from_secs(10);
@@ -58,8 +57,9 @@ impl Renewals {
         self.old.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Waits for a renewal that is under way. Call this before the daemon changes to a program that
-    /// knows the commands up to `kinds_known`.
+    /// Call this before the daemon switches to another binary. Waits for a renewal that is under
+    /// way. If that binary is of a very old release, also makes sure that it will find the running
+    /// `discod links`. `kinds_known`, the newest Raft log format that it reads, shows its age.
     pub(crate) async fn prepare_for(&self, kinds_known: u32) {
         if let Err(error) = self.residents.lock().await.prepare_for(kinds_known).await {
             log::warn!("cannot prepare `discod links` for the downgrade of this node: {error}");

@@ -60,7 +60,7 @@ const CACHE_BYTES: usize = 64 * 1024;
 /// A snapshot is stored in pieces, so that neither writing nor reading needs a second copy in
 /// memory. A piece and redb's own header fit in a 64 KiB page.
 const PIECE_BYTES: usize = 60 * 1024;
-/// The exit code of the child in `Store::try_in_child`.
+/// The exit code of the child in `Store::try_in_child` if it panics.
 const PANICKED: i32 = 101;
 /// The first bytes of a redb file.
 const MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";
@@ -98,8 +98,8 @@ impl Store {
     /// Checks the whole store at `path` and opens it. `OpenMode::New` creates it if it is missing.
     ///
     /// # Errors
-    /// Any variant of [`StoreError`] except `StorageBatch` and `Broken`. On error, an existing file
-    /// is left unchanged.
+    /// Any variant of [`StoreError`] except `Batch`, `Broken` and `NotOpen`. On error, an existing
+    /// file is left unchanged.
     pub fn open(path: &Path, expect: OpenMode) -> Result<Store, StoreError> {
         match (fs::symlink_metadata(path), expect) {
             (Ok(_), _) => {}
@@ -123,7 +123,7 @@ impl Store {
     /// would crash the daemon. Call this before any thread starts.
     ///
     /// # Errors
-    /// `Corrupt` if the child has died. All other errors are left to [`Store::open`].
+    /// `Corrupt` if the child has panicked. All other errors are left to [`Store::open`].
     pub fn try_in_child(path: &Path) -> Result<(), StoreError> {
         match path.exists().then(syscall::fork) {
             Some(Ok(Fork::Child)) => {
@@ -149,9 +149,9 @@ impl Store {
     /// Writes the whole `batch` durably before it returns.
     ///
     /// # Errors
-    /// `StorageBatch`: the batch would leave a gap in the log. Nothing was written, and the caller
-    /// has a bug. Any other error: the disk failed, and the file holds the state either before or
-    /// after this batch. After any error, all later calls fail too.
+    /// `Batch`: the batch would leave a gap in the log. Nothing was written, and the caller has a
+    /// bug. Any other error: the disk failed, and the file holds the state either before or after
+    /// this batch. After any error, all later calls fail too.
     pub fn write(&mut self, batch: &StorageBatch) -> Result<(), StoreError> {
         if self.broken {
             return Err(StoreError::Broken { path: self.path.clone() });

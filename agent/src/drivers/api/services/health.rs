@@ -1,5 +1,5 @@
-//! `grpc.health.v1` on `control.sock`. The empty name asks whether this node reaches a leader, and
-//! any other name about that service.
+//! Serves `grpc.health.v1` on `control.sock`. A request with an empty service name asks whether
+//! this node reaches a leader. Any other request asks whether the named service is healthy.
 
 use crate::drivers::api::{Api, tasks::logs::Replies};
 use async_io::Timer;

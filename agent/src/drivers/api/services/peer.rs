@@ -1,7 +1,8 @@
 //! The gRPC service through which nodes call each other.
 //!
 //! Any node of the cluster may send reports and renew its certificate. Only managers may send Raft
-//! messages, snapshots, membership changes and forwarded requests.
+//! messages, snapshots, membership changes and forwarded requests, except that any node may forward
+//! the requests of its own tasks.
 
 use crate::drivers::api::{
     Api,

@@ -1,4 +1,4 @@
-//! Serves the Unix sockets that are mounted into the containers of tasks: one for the cluster's
+//! Serves the Unix sockets that are mounted into the containers of tasks: one for the project's
 //! key-value store, and one that emulates Docker's API. Each task has its own sockets.
 //!
 //! A socket must exist before its container starts. So this module delays the daemon's commands to
@@ -35,9 +35,10 @@ use std::{
     time::Duration,
 };
 
-/// For each task. Further callers wait in the kernel's queue.
+/// How many connections a task may have to its key-value socket. Further callers wait in the
+/// kernel's queue.
 const CONNECTIONS_MAX: usize = 8;
-/// A viewer of logs keeps two open for each container.
+/// The same for its Docker socket. A log viewer keeps two connections open for each container.
 const DOCKER_CONNECTIONS_MAX: usize = 256;
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(30);
 

@@ -1,8 +1,8 @@
 //! Streams the log lines of a service, from this node alone or from all nodes. A client can also
 //! ask for a service's recorded HTTP requests, or for the output of the configuration script.
 //!
-//! Lines from several nodes are merged by time. The merge does not wait long for a *silent* node,
-//! which is one that has sent nothing for a moment, so that it does not block the others.
+//! Lines from several nodes are merged by time. When following, the merge does not wait long for a
+//! *silent* node, one that has sent nothing for a moment, so that it does not block the others.
 
 use super::{history_store::ingress_log_number, requests, usage};
 use crate::drivers::api::Api;
@@ -238,7 +238,7 @@ struct LogNode {
     id: NodeId,
     address: String,
     name: String,
-    /// It can only have logs of earlier tasks.
+    /// Whether the node has no task of the service now, and so can have only logs of earlier tasks.
     is_idle: bool,
 }
 

@@ -1,7 +1,8 @@
 //! Lets `fetch` in the user's script reach a service by its name, as `disco forward` would.
 //!
 //! The process that runs the script gets the URL of a temporary HTTP proxy (RFC 9110, CONNECT).
-//! Each proxy leads to one port of one service, and exists only for one call of `fetch`.
+//! Each proxy leads to one port of one service. It exists until the daemon's current call of the
+//! script, such as one run of a hook, has ended.
 
 use super::tunnel::{self, PIECE};
 use crate::drivers::api::Api;

@@ -20,7 +20,7 @@ use proto::{
 use serde_json::{Value, json};
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-/// The leader holds all lines at once.
+/// The most log lines that a script can get, because the leader holds all of them in memory.
 const LINES_MAX: u64 = 1_000;
 const TEXT_BYTES_MAX: usize = 256 * 1024;
 

@@ -37,7 +37,7 @@ struct Copies {
     /// The images that this node must have, and for each whether all projects may use it. That is
     /// known before the image arrives; the store gets its `Proof::Shared` only afterwards.
     wanted: BTreeMap<Digest, bool>,
-    /// What the newest copying has still to get.
+    /// The images that the latest run of `copy_missing` has not copied yet.
     lacking: Vec<Digest>,
     copying: Option<smol::Task<()>>,
 }
@@ -48,7 +48,7 @@ pub struct NewImage {
     pub digest: Digest,
     /// The size of its files.
     pub bytes: u64,
-    /// Empty: it names none.
+    /// The CPU architectures for which it was built. Empty if the image names none.
     pub(crate) architectures: Vec<String>,
     _transfer: Arc<Transfer>,
 }

@@ -36,7 +36,8 @@ pub(super) struct Container {
     pub network_mode: String,
     pub image: Arc<ImageMetadata>,
     pub view: ContainerView,
-    /// At the time of the list, so that two lists show a change.
+    /// The health depends on the clock, so it is computed once, when the list of containers is
+    /// made. Comparing two lists then shows a change.
     health: Option<&'static str>,
 }
 
