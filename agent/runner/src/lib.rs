@@ -232,6 +232,9 @@ impl PreparedRunner {
             Some(node) => Cgroups::find(node),
             None => output.scope().await.and_then(Cgroups::inside),
         };
+        if let Some(cgroups) = &cgroups {
+            cgroups.remove_leftovers();
+        }
 
         let layers: Arc<Path> = folder.join(layers::FOLDER).into();
         clean_up_after_previous_runner(&folder, layers.clone()).await;

@@ -84,12 +84,20 @@ impl Cgroups {
         Cgroups::below(base.to_owned(), base.join("tasks"))
     }
 
+    /// Checks that the node's group `tasks` can be created inside `base`. This leaves the groups
+    /// inside `tasks` alone, because the daemon also calls it, while the runner is using them.
     fn below(base: PathBuf, tasks: PathBuf) -> Option<Cgroups> {
         let cgroups = Cgroups { node_group: tasks, base, locked_total_limits: Mutex::default() };
         cgroups.with_node_group(|_| Ok(())).ok()?;
-        // An earlier runner may have left groups.
-        remove_empty(&cgroups.node_group);
+        // Leave no empty group behind. The kernel refuses to remove a group that has tasks.
+        let _ = fs::remove_dir(&cgroups.node_group);
         Some(cgroups)
+    }
+
+    /// Removes the groups that an earlier runner has left, except those of running tasks. This
+    /// kills the programs of `disco exec`, so call it only when a runner starts.
+    pub(crate) fn remove_leftovers(&self) {
+        remove_empty(&self.node_group);
     }
 
     /// Sets the limits for the memory and the CPU time of all tasks together, or lifts them if
@@ -597,5 +605,20 @@ mod tests {
         remove(&node.join("3")).expect("nothing runs in it");
         remove_empty(&node);
         assert!(!node.exists());
+    }
+
+    #[test]
+    fn only_a_starting_runner_kills_the_programs_of_exec() {
+        // A plain folder stands in for the cgroup file system.
+        let base = tempfile::tempdir().expect("a temporary folder");
+        let exec_group = base.path().join(format!("tasks/7{EXEC}1"));
+        let kill_file = exec_group.join("cgroup.kill");
+        fs::create_dir_all(&exec_group).and_then(|()| fs::write(&kill_file, "")).expect("writable");
+        let was_killed = || fs::read(&kill_file).expect("the file exists") == b"1";
+
+        let cgroups = Cgroups::inside(base.path()).expect("the folder exists");
+        assert!(!was_killed());
+        cgroups.remove_leftovers();
+        assert!(was_killed());
     }
 }
