@@ -28,7 +28,7 @@ impl Drop for Redirect {
 /// The file cannot be written, or `xdg-open` cannot be started.
 pub fn open(url: &str) -> io::Result<Option<Redirect>> {
     let variable = |name: &str| env::var_os(name).filter(|value| !value.is_empty());
-    if variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY")).is_none() {
+    if !has_desktop(env::consts::OS, |name| variable(name).is_some()) {
         return Ok(None);
     }
     let path = variable("XDG_RUNTIME_DIR")
@@ -48,4 +48,31 @@ pub fn open(url: &str) -> io::Result<Option<Redirect>> {
         .stderr(Stdio::null())
         .spawn()?;
     Ok(Some(redirect))
+}
+
+/// Whether this session can show a browser window. `is_set` tells whether an environment variable
+/// is set. macOS has no variable for its display, so there only a login over SSH has no desktop.
+fn has_desktop(os: &str, is_set: impl Fn(&str) -> bool) -> bool {
+    match os {
+        "macos" => !is_set("SSH_CONNECTION"),
+        _ => is_set("DISPLAY") || is_set("WAYLAND_DISPLAY"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mac_has_a_desktop_without_a_display_variable() {
+        for (os, variable, expected) in [
+            ("macos", "HOME", true),
+            ("macos", "SSH_CONNECTION", false),
+            ("linux", "HOME", false),
+            ("linux", "DISPLAY", true),
+            ("linux", "WAYLAND_DISPLAY", true),
+        ] {
+            assert_eq!(has_desktop(os, |name| name == variable), expected, "{os} {variable}");
+        }
+    }
 }
