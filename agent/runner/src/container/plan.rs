@@ -120,7 +120,7 @@ pub(super) struct DeclaredFile {
 /// Leaves out the content, which may be a secret.
 impl fmt::Debug for DeclaredFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "GivenFile({})", self.path)
+        write!(f, "DeclaredFile({})", self.path)
     }
 }
 

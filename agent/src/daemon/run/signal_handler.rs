@@ -22,7 +22,7 @@ use std::sync::Arc;
 /// for upgrades.
 #[allow(
     clippy::disallowed_methods,
-    reason = "`stay` writes only during a trial, on a helper thread"
+    reason = "`cancel_pending_restart` writes only during a trial, on a helper thread"
 )]
 pub(super) async fn handle_signals(
     signals: Signals,

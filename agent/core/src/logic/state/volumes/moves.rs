@@ -295,14 +295,16 @@ impl State {
             let volumes = self.volumes.get_or_insert_default();
             // The new volume was hidden in the trash while it was filled. Take it out, and give it
             // the old volume's `writers`, the history of the images that have run on the data.
-            let mut arrived =
-                volumes.trashed.remove(&new_number).expect("`check_move` has found the new volume");
+            let mut arrived = volumes
+                .trashed
+                .remove(&new_number)
+                .expect("`cancel_move_if_impossible` found the new volume");
             arrived.record.writers =
                 volumes.by_name.get(&name).and_then(|volume| volume.writers.clone());
             let old_volume = volumes
                 .by_name
                 .insert(name.clone(), arrived.record)
-                .expect("`check_move` has found the old volume");
+                .expect("`cancel_move_if_impossible` found the old volume");
             for repository in volumes
                 .repositories
                 .values_mut()
