@@ -107,10 +107,9 @@ impl RunningTask {
     /// its program has started and its health check has passed. For a task without a health check,
     /// `default` says whether to report it as ready.
     pub(crate) fn status_event(&self, default: WithoutHealthCheck) -> TaskEvent {
-        // `Building` is the only event that means "neither up nor ended". So it also stands for a
-        // task whose process was lost, as in a power cut, until the runner has cleaned up and
-        // reports the end. `Up` would be wrong here: the daemon restarts a task that was up at
-        // once, without waiting for the services that it depends on.
+        // The task's process was lost, as in a power cut, and the runner is still cleaning up.
+        // Report `Building`, the only event that means "neither up nor ended". After `Up`, the
+        // daemon would restart the task without waiting for the services that it depends on.
         if self.is_found_dead {
             return TaskEvent::Building;
         }

@@ -56,7 +56,8 @@ pub(crate) async fn watch(tasks: TaskRecords, is_service: bool, messages: Sender
     let _ = signal.readable().await;
 
     let runner_folder = tasks.runner_folder().to_owned();
-    // Do not wait long for a disk that hangs.
+    // The signal may mean a shutdown, so first write the marker files that restart the tasks after
+    // a boot. Do not wait long for a disk that hangs.
     let timeout = async { _ = Timer::after(STEP_TIMEOUT).await };
     helpers::unblock(move || mark_running_tasks(&tasks)).or(timeout).await;
 

@@ -199,8 +199,8 @@ fn configure_network(plan: &ContainerPlan) -> Result<(), RunnerError> {
             .map_err(cannot("set up its network"))?;
     }
     // A container outside the cluster's network reaches other services (its "links") through a
-    // proxy, so firewall rules must redirect those connections. There are two such modes: `Veth`,
-    // and `RootlessSpare` on a node without root, whose interface is set up from outside.
+    // proxy, so firewall rules must redirect those connections. `RootlessSpare` is what such a
+    // container gets in place of `Veth` on a node without root.
     let lacks_cluster_address = matches!(network, Network::Veth { .. } | Network::RootlessSpare(_));
     if plan.root.has_links && lacks_cluster_address {
         link_rules::make().map_err(cannot("create the firewall rules for its links (nftables)"))?;

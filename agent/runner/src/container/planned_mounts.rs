@@ -149,9 +149,9 @@ pub(super) fn mounts(
     for path in uncovered(&image.volumes, container) {
         planned.push(PlannedMount::new(MountOrigin::Image, path));
     }
-    // Where a `VOLUME` must persist, Disco has already added an `implicit` volume to
-    // `container.mounts`. Put those before the user's own mounts. If a symbolic link gives two the
-    // same location, the user's mount is then on top.
+    // `container.mounts` has the user's mounts (`declared`), and the anonymous volumes that Disco
+    // has added for the image's `VOLUME`s (`implicit`). Two mount paths may lead to the same folder
+    // through a symbolic link. Put the user's mounts last, so that they end up on top.
     let (implicit, declared): (Vec<_>, Vec<_>) = container
         .mounts
         .iter()
@@ -244,11 +244,13 @@ fn plan_upload(
         return Ok((task_volume(order, full_name)?, content));
     };
 
-    // The user may have agreed that this upload overwrites files that the service has changed. That
-    // consent covers only volumes that existed at the time. Later volumes have higher numbers.
+    // The user may have agreed that this upload overwrites files that the service has changed.
+    // Ignore that consent if the volume is newer than it (has a higher number), as after a restore.
+    // The user has not seen that volume's files.
     let overwrite = location
         .overwrite
         .filter(|consent| volume_number(order, full_name) <= Some(consent.newest_volume));
+    // `disco run web` creates a temporary service like `web~42`. Treat it as `web`.
     let service = service_of_one_off(&order.service).unwrap_or(&order.service).to_owned();
     let subpath = check_volume_path(&location.subpath)?;
     let part = LocationInVolume { subpath, overwrite, ..(**location).clone() };

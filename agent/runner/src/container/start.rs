@@ -284,8 +284,7 @@ async fn wait_and_start_program(
     let control = Async::new(control).map_err(cannot("wait for its links"))?;
 
     // An NFS server that stops answering would block the child for ever. So if the container mounts
-    // NFS, `stopped` checks every second whether the task must stop. The loop's condition never
-    // changes: without NFS, `stopped` simply never completes.
+    // NFS, check every second whether the task must stop. Without NFS, just wait for the child.
     let stopped = async {
         while task.order.spec.container.as_ref().is_some_and(|container| container.has_nfs()) {
             async_io::Timer::after(Duration::from_secs(1)).await;

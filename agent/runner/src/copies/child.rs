@@ -365,8 +365,8 @@ fn verify_backup(
     // The journal records what has been verified, for the next attempt after an interruption.
     let mut journal = std::mem::take(&mut repository.journal);
     let snapshot_to_read = order.verifies_whole_snapshot.then_some(snapshot);
-    // The repository's files are named by their hash. The sample has the files whose hash begins
-    // with a 16-bit number in `first..first + count`, and all files that this backup has written.
+    // The sample has all files that this backup has written, and some older ones. Those are chosen
+    // by a range (`first`, `count`) for the first 16 bits of their names, which are hashes.
     let sample = order.sample_to_verify.map(|(first, count)| CheckSample {
         first,
         count,
@@ -382,8 +382,7 @@ fn verify_backup(
     ) {
         Ok(_) => Ok(true),
         // `Error::Place` means that the storage has failed, not that the data is damaged. For
-        // example, a bucket may refuse downloads after a daily limit. `record_error` returns the
-        // error's text, and also remembers whether it was about damage.
+        // example, a bucket may refuse downloads after a daily limit.
         Err(error @ disco_copies::Error::Place { .. }) if order.may_stay_unverified => {
             log::warn!(
                 "the backup of {} is not verified: {}",

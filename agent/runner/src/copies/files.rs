@@ -138,6 +138,8 @@ impl RepositoryStorage for RemoteRepository {
     /// Uploads `length` bytes from `content` as the repository's file `name`, one piece per
     /// message.
     fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()> {
+        // Note the upload on the disk first. If this backup is interrupted, the next attempt may
+        // reuse the file, and must then verify it.
         self.journal.add_upload(name);
         self.send_request(FileRequest::Put { name: name.into(), length })?;
         let mut remaining_bytes = length;

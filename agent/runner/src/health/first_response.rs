@@ -1,4 +1,4 @@
-//! Watches a new task of an update until its first response.
+//! While a service is being updated, waits until each new task has answered a first request.
 //!
 //! An open port does not prove that an app has started. For example, gunicorn opens its port first,
 //! and exits seconds later if a worker cannot import the code. So the runner sends a request, and
@@ -33,9 +33,9 @@ const DRAIN_BYTES_MAX: u64 = 1 << 20;
 /// The client's connection preface of HTTP/2, with an empty SETTINGS frame (RFC 9113, section 3.4).
 const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-/// Sends a request to each of a new task's routes, and waits until one is answered or the time
-/// allowed by `watch` is up. Meanwhile, tells the runner's main loop regularly that the task is not
-/// ready yet.
+/// Sends a request to each port on which a new task gets HTTP traffic from the ingress
+/// (`watch.routes`). Waits until one request is answered, or the time allowed by `watch` is up.
+/// Meanwhile, tells the runner's main loop regularly that the task is not ready yet.
 ///
 /// `started` is when the task's process started. Returns `None` if the wait was cancelled because
 /// the runner is being upgraded.

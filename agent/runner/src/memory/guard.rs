@@ -274,16 +274,16 @@ impl Guard {
         match &self.exiting_victim {
             None => self.exiting_victim = self.stop_victim(),
             Some(victim) if self.is_done_waiting_for(victim) => {
-                // Forget the thrashing so far, so that it does not cost a second workload.
+                // Reset the measured thrashing, or it would get a second workload stopped at once.
                 self.exiting_victim = None;
                 self.stall = Stall::default();
             }
             Some(victim) => self.kill_if_grace_is_over(victim),
         }
 
-        // Do not raise the limit just after a victim was told to stop, so that it cannot allocate
-        // much more. This slows all other tasks too, so it lasts only a few seconds, even if the
-        // victim has a long stop timeout.
+        // `adjust` lets the limit rise as the tasks grow. Skip it just after a victim was told to
+        // stop, so that the victim cannot allocate much more. That slows all other tasks too, so
+        // skip it only for a few seconds, even if the victim has a long stop timeout.
         let was_just_stopped =
             |victim: &ExitingVictim| self.sample.at_ms - victim.sample_at_stop.at_ms < GRACE_MS;
         if let Some(limit) = &self.high_limit

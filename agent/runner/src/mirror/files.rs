@@ -51,7 +51,7 @@ pub(super) enum Resync {
 impl MirrorStateFile {
     /// Opens, locks and reads the state file of the mirrored volume `number`, which lies beside the
     /// path `volume`. A new file reads as zeros. Fails if this node is still carrying out an
-    /// earlier order, because that holds the lock. Each order tells the node to take one step.
+    /// earlier order, because that holds the lock.
     pub(super) fn open(volume: &Path, number: u64) -> io::Result<MirrorStateFile> {
         let file = owner_only_options().open(volume.with_file_name(format!(".{number}.turn")))?;
         file.try_lock().map_err(|_| io::Error::other("an earlier step has not finished yet"))?;
@@ -64,17 +64,16 @@ impl MirrorStateFile {
             highest_sequence_number,
             // An id for the pair of nodes that DRBD last connected.
             pairing,
-            // How many steps this node has taken.
+            // How many orders this node has carried out, not counting status queries.
             step_count,
-            // 0 if no resync needs flushing. Otherwise DRBD's id for the last version of the data
-            // that is known to be on the disk.
+            // While blocks from a resync may be only in the disk's cache, this is DRBD's id for the
+            // last version of the data that was flushed. Otherwise it is 0.
             flushed_generation,
             step_count_copy,
         ] = words.map(u64::from_le_bytes);
 
-        // The last word is a copy of `step_count`. An older release (88f832cc) writes only the
-        // first three words. So if the two counts differ, that release has run in between, and
-        // `flushed_generation` is outdated.
+        // After a downgrade, an older release updates `step_count`, but neither its copy nor
+        // `flushed_generation`. So ignore `flushed_generation` if the two counts differ.
         let resync = if flushed_generation != 0 && step_count_copy == step_count {
             Resync::Pending { flushed_generation }
         } else {
@@ -85,8 +84,8 @@ impl MirrorStateFile {
 
     /// Saves the state by overwriting its file in place, which also works on a full disk.
     ///
-    /// `step_count` is stored twice. An older release updates only the first copy, which lets
-    /// `open` notice that such a release has left the fourth word outdated.
+    /// `step_count` is stored twice, to detect a downgrade. An older release writes only the first
+    /// three values. If `open` finds two different counts, it ignores the stale resync state.
     pub(super) fn write(&self) -> io::Result<()> {
         let words = [
             self.highest_sequence_number,
@@ -193,10 +192,9 @@ pub(super) fn detached_disk_state(
         metadata => metadata?,
     };
 
-    // `Pending` means that a resync may have written blocks that were never flushed. A power cut
-    // can lose them, although DRBD's metadata says that the file is consistent. `generation` reads
-    // DRBD's id for the version of the data. If that is still the id that we saved at the last
-    // flush, no resync has finished since, and the metadata can be trusted.
+    // DRBD marks the file as consistent when a resync ends, but does not flush the new blocks, so a
+    // power cut can lose them. A finished resync also changes DRBD's id for the data's version
+    // (`generation`). So trust the mark only if that id has not changed since our last flush.
     let is_flushed = match state_file.resync {
         Resync::Flushed => true,
         Resync::Pending { flushed_generation } => flushed_generation == generation(volume)?,

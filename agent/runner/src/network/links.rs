@@ -243,7 +243,7 @@ async fn start_resident_process(
     daemon_uid: u32,
 ) -> io::Result<AnswerWithSocket> {
     let start = move || {
-        // The process's files in the data folder. Here `role` says which of the two programs it is.
+        // Each of the two programs has its own files in the data folder.
         let files = ProcessFiles { folder: Path::new(&data_dir), role: process };
         let binary = Path::new("/proc/self/exe");
         let binary_sha256 = resident::own_program()?.as_str();

@@ -163,7 +163,8 @@ pub(crate) async fn watch_relay(switch: SharedSwitch) -> io::Result<()> {
                 _ => std::future::pending().await,
             }
         };
-        // `until_changed` completes when the relay has been replaced or has failed elsewhere.
+        // Other code in the runner also starts and configures the relay. `until_changed` completes
+        // when a relay has been started, has begun to fail, or has recovered.
         relay_exited.or(relay::until_changed()).or(until_retry(&switch)).await;
         // Let a burst of changes finish.
         Timer::after(DEBOUNCE).await;

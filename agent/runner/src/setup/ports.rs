@@ -149,9 +149,9 @@ fn open_public(ip: IpAddr, port: u16, udp: bool) -> io::Result<BoundSocket> {
 /// Returns the TCP ports that the task's program will bind on the node at `ip`, and that the kernel
 /// still holds for closed connections. The program must wait until they are free.
 pub(crate) fn ports_in_time_wait(task: &TaskFile, ip: IpAddr) -> Vec<SocketAddr> {
-    // Check only the ports whose number is dictated by the service's declaration: public ports, and
-    // all ports of a container (a task with an image). For any other port, Disco has picked a
-    // number that was free.
+    // Check only the ports whose number the service dictates, because Disco picks free numbers for
+    // the others. These are the public ports, and all ports of a container (a task with an image).
+    // A container gets here only if it uses the node's network, where its ports are not remapped.
     let has_fixed_number =
         |spec: &&PortSpec| !spec.udp && (spec.public.is_some() || task.image.is_some());
     let fixed_ports = task

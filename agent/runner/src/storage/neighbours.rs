@@ -54,10 +54,11 @@ pub fn namespaces() -> io::Result<BTreeMap<u64, u32>> {
     Ok(all)
 }
 
-/// Answers the node's periodic `query` about conflicts with other containers: whether one writes to
-/// a task's bind mount, and whether one of the Docker Compose projects in `query.stacks` is
-/// running. To save starting a child process, it returns an empty report if the last two searches
-/// found no conflict and the machine still has the same containers.
+/// Answers the node's periodic `query` about two kinds of conflict: another container writes to a
+/// task's bind mount, or Docker runs a Compose project that has moved to Disco (`query.stacks`).
+///
+/// To save starting a child process, returns an empty report if the last two searches found no
+/// conflict and the machine still has the same containers.
 ///
 /// One search is not enough. A starting container already has its mounts for a moment before Docker
 /// reports it as running, so the first search may miss it.

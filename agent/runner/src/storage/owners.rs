@@ -74,9 +74,9 @@ pub(crate) fn is_converted(folder: &Path) -> bool {
 /// user keeps its own id inside containers. Call this as the node's user, in a user namespace with
 /// that map.
 ///
-/// The conversion has two steps. The first gives the files of the node's user to the container's
-/// root. The second gives the node's user the files that containers have written under that user's
-/// uid.
+/// Suppose that the node's user has uid 1000. Under the new map, root's files appear to belong to
+/// 1000, and those of 1000 to 65535. Two steps restore the owners that containers saw before: the
+/// first changes 1000 to 0, and the second changes 65535 to 1000.
 ///
 /// The folder's marker file must exist, and grows by one byte after each step. So a conversion
 /// continues after a crash, and a finished one is not repeated.

@@ -44,15 +44,15 @@ impl Supervisor {
         self.daemon = Some(daemon);
         self.apply_node_limits(node_limits, connection);
         self.configure_memory_guard();
-        // A task that has exited may have a marker file which says that a shutdown of the machine
-        // could be the cause. A connecting daemon shows that the machine is still up, so delete
-        // them.
+        // A task may have a marker file that says "maybe ended by a shutdown of the machine". A
+        // connecting daemon shows that the machine is still up, so delete these markers.
         self.clear_shutdown_marks_unless_shutting_down(&recorded_tasks).await;
 
         // The new daemon has missed all earlier reports, so repeat them.
         self.report_all_tasks(recorded_tasks);
         self.repeat_ports_and_health();
-        // Also repeat which uploaded files each container has started without.
+        // Some of the user's uploaded files may not have been copied into a volume, for example to
+        // protect a service's own changes. Repeat those reports too.
         for number in Vec::from_iter(self.running.keys().copied()) {
             self.report_withheld_files(number).await;
         }

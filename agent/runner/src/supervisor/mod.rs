@@ -416,9 +416,8 @@ impl Supervisor {
     /// During a shutdown, returns an event that names the shutdown as the cause. Otherwise returns
     /// `event`.
     ///
-    /// After such an exit, the task has a marker file that says "maybe ended by a shutdown", which
-    /// makes it start again after a reboot. This function deletes the marker if there is no
-    /// shutdown.
+    /// The task already has a marker file that says "maybe ended by a shutdown", which makes it
+    /// start again after a reboot. This function deletes the marker if there is no shutdown.
     async fn final_exit_event(&self, number: TaskNumber, event: TaskEvent) -> TaskEvent {
         if self.shutdown.is_some() {
             return TaskEvent::Failed { exit: ProcessExit::Unknown, reason: SHUT_DOWN.into() };

@@ -136,9 +136,11 @@ fn next_line_start(file: &File, offset: u64) -> io::Result<u64> {
     }
 }
 
-/// Returns the offset at which readers start to read a log. That is after the oldest part, which
-/// was deleted by punching a hole, and within a window at the log's end. The window is larger than
-/// the size limit `bytes_max`, because a log may grow a lot before it is next shortened.
+/// Returns the offset at which readers start to read a log: the first byte after the oldest part,
+/// which was deleted by punching a hole.
+///
+/// If the log is far over its size limit `bytes_max`, readers get only its last `window_bytes`.
+/// That is at least twice the limit, because a log may grow a lot before it is next shortened.
 pub fn begin(file: &File, bytes_max: u64) -> io::Result<u64> {
     let length = file.metadata()?.len();
     let window_bytes = bytes_max.max(limits::TASK_LOG_BYTES_MAX).saturating_mul(2);

@@ -457,8 +457,10 @@ impl LoggedPipe {
             bytes_max,
             file: None,
             length: 0,
+            // Set while the log has new lines that have no timestamp yet.
             grown_at: None,
-            // These count output that is missing from the log, for example because of a full disk.
+            // Output can be lost, for example on a full disk. Count what the log does not mention
+            // as missing yet, the total, and how much of the total the runner has been told about.
             lost_unnoted_in_log: Default::default(),
             lost_in_total: Default::default(),
             lost_reported: Default::default(),

@@ -1,9 +1,8 @@
 //! The extra steps for building a rootless container with the id map `KeepId`, under which the
 //! node's user has the same uid inside and outside (like Podman's `--userns=keep-id`).
 //!
-//! The process that builds the container begins as that user, with all capabilities of its
-//! namespace, so that the node can use what it creates in the node's folders. After `pivot_root`,
-//! it becomes the container's root.
+//! The process that builds the container first runs as the node's user, so that the files that it
+//! creates on the node belong to that user. After `pivot_root`, it becomes the container's root.
 
 use crate::{
     container::{plan::RootPlan, volumes::copy},

@@ -189,9 +189,9 @@ impl OpenPart<'_> {
         let (first_service, claimed_uid) = claim.split_once(' ').unwrap_or((self.service, ""));
         let is_first_service = first_service == self.service;
 
-        // Decide whose files may be given to this container's user. Files of root always may. The
-        // first service also gets the files of the uid that it has recorded, or of the uploader if
-        // it has recorded none. A later service does not, or it would lock the first one out.
+        // List the owners whose files this service may take over. The first service may take them
+        // from the uploader (1000), or from its own earlier user (33) if its user has changed. A
+        // later service may take only root's files, or it would lock the first service out.
         let replaceable_owners = if is_first_service {
             vec![ROOT, claimed_uid.parse().unwrap_or(upload_owner)]
         } else {
@@ -316,7 +316,7 @@ impl OpenPart<'_> {
     /// overwrite.
     ///
     /// `delivery.last` lists the files of the previous upload, and `delivery.new` those of the new
-    /// one. `write_listing` saves a corrected version of `delivery.last` to the disk.
+    /// one. `write_listing` replaces the list of the previous upload on the disk.
     fn back_up_and_apply(
         &self,
         delivery: UploadDelivery,
@@ -327,9 +327,9 @@ impl OpenPart<'_> {
     ) -> io::Result<()> {
         // The path of the uploaded file or folder inside the volume.
         let below = Path::new(&self.part.subpath);
-        // A SQLite database must be replaced together with its journal files. So list these files
-        // in `adjusted` as if the previous upload had brought them, which lets `apply` replace
-        // them.
+        // If `app.db` is overwritten, the service's SQLite journal `app.db-wal` must go too. But
+        // `apply` touches only files that differ between the previous and the new upload. So add
+        // the volume's version of both files to `adjusted`, a copy of the previous upload's list.
         let mut adjusted = delivery.last.clone();
         let replaced = delivery.replace_whole_databases(conflicts, &mut adjusted)?;
         delivery.set_aside(&replaced, mount_point.volume, mount_point.metadata_folder, below)?;

@@ -102,8 +102,8 @@ fn attach_mounts_and_tmpfs(root: &RootPlan, opened: OpenedMounts) -> Result<(), 
             tmpfs(root, path)?;
         }
 
-        // If one mount has the option `slave`, all mounts have inherited it. Undo that for the
-        // other bind mounts.
+        // If any bind mount has the option `slave`, the caller has set that propagation type for
+        // the whole mount namespace. So make the bind mounts without that option private again.
         let path = open.path().to_owned();
         let must_be_private = has_slave_mount
             && open.is_folder_of_node()

@@ -100,9 +100,9 @@ fn quoted(path: &Path) -> String {
 /// Checks the bind mount `path` for files that a rootless container has given to one of the user's
 /// subordinate ids (/etc/subuid), and explains how to get them back.
 ///
-/// For example, if the node runs as uid 1000, a container's uid 1000 is by default an id like
-/// 100999 on the node. Its files seem to be the user's own inside the container, but are not.
-/// Returns a warning if there are such files.
+/// Suppose that the node's user has uid 1000. A container writes files as its own uid 1000, which
+/// by default is an id like 100999 on the node. So the user does not own these files, although the
+/// number is the same. Returns a warning if there are such files.
 ///
 /// # Errors
 /// The service runs with the id of the node's user, who cannot read `path`.
@@ -120,8 +120,7 @@ fn check_subordinate_owners(
             quoted(path.as_ref())
         )
     };
-    // Look for files of the "twin": the node's id 100999 in the example above, which appears as
-    // 1000 inside a container.
+    // Look for files of the id 100999 from the example, the "twin" of the user's uid 1000.
     let has_files_of_twin =
         path_and_entries(path).any(|(_, metadata)| is_owned_by_subordinate_twin(&metadata, ranges));
     if has_files_of_twin {

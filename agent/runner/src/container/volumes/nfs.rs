@@ -65,11 +65,11 @@ pub(in crate::container) fn is_on_nfs(path: &Path) -> bool {
 /// creates a detached mount of `share` with its declared options.
 ///
 /// An NFS mount can harm the node: if the server stops responding, a program with unsent writes
-/// cannot even be killed. This function does not check who may mount a share: deploying one
-/// requires the permission `node`.
+/// cannot even be killed. The user's right to mount a share was checked when the service was
+/// deployed, so it is not checked here.
 fn mount(share: &NfsShare, runner_pid: u32) -> Result<OwnedFd, RunnerError> {
-    // Connect from the node's network, so that the server sees the node's address. The connection
-    // then also outlives the container's network, which the last writes need.
+    // Connect from the node's network, so that the server sees the node's address. The kernel can
+    // then also send cached writes after the container's network has been removed.
     let network = network_of(runner_pid).map_err(cannot("find the node's network"))?;
     move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))
         .map_err(cannot("enter the node's network"))?;

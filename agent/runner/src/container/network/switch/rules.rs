@@ -395,8 +395,9 @@ fn output_rules() -> Vec<Rule> {
     let from_proxy = |rule: Rule| rule.socket_mark_is(MARK_PROXY);
     let to_local_task = || to(rule(), TASKS);
     let to_remote_public_port = || rule().require_in_set(REMOTE_TASKS).require_in_set(PUBLIC_PORTS);
-    // The proxy sometimes passes on a connection that comes from an ingress. It signals that by
-    // sending with the highest possible TTL, `INGRESS_HOPS`, which no forwarded packet can have.
+    // An ingress, on this node or another, can also ask the proxy to connect for it. The proxy
+    // labels such a connection with the TTL 255 (`INGRESS_HOPS`). A client cannot forge that label,
+    // because forwarding lowers the TTL.
     let proxied_for_ingress = from_proxy(to_local_task()).ttl().is(&[INGRESS_HOPS]);
     vec![
         accept_established(),

@@ -261,8 +261,7 @@ fn initial_content(
         VolumeContent::Once(layer) => {
             return Ok(InitialContent::Packed(clone_mount(&open_layer_content(root, layer)?)?));
         }
-        // These two differ only for an existing, empty volume, which `Image` fills again. A new
-        // volume gets the image's files with either.
+        // In both cases, a new volume starts with the image's files.
         VolumeContent::Image | VolumeContent::ImageOnce => {}
     }
 

@@ -48,11 +48,11 @@ pub(super) fn open_part<'a>(
         return Ok(None);
     };
 
-    // Find the layer of the previous upload. Normally the volume has a list of the files that were
-    // copied into it, so no layer is needed. The following two cases have no such list yet.
+    // Each update saves a list of the uploaded files, for comparison at the next update. The first
+    // update has no such list, so look for the previous upload itself.
     let (private_copy, previous_layer) = match previous_private_copy(root, &mount.path) {
-        // The file is moving into a volume. Until now, the container had its own copy of it, whose
-        // edits must move too.
+        // The container that this one replaces had a writable copy of the file, outside any volume.
+        // Open that copy too, so that its edits can be carried over into the volume.
         Some((copy, original_layer)) => (Some(copy), Some(original_layer)),
         // Older releases filled a volume once, and kept no list. `first_layer` is the upload that
         // they used, if any.
