@@ -31,6 +31,9 @@ impl Membership {
 
     /// Converts raft-rs' configuration. Voters that become learners when the joint configuration
     /// ends are already listed as learners.
+    ///
+    /// `pending` says that a membership change is unfinished: it is not applied yet, or this node
+    /// has yet to save that it is committed.
     pub(super) fn from_raft(conf: &ConfState, pending: bool) -> Membership {
         let sorted = |ids: &[u64]| {
             let mut members: Vec<MemberId> = ids.iter().copied().map(MemberId).collect();

@@ -74,10 +74,11 @@ impl RaftNode {
             last: self.last_position(),
             committed,
             is_leader: self.is_leader(),
-            // A leader sets this when it answers a former member whose log has forked.
+            // The caller sets this to tell a removed member that its log has entries that the
+            // cluster lacks.
             diverged_member: None,
-            // This has nothing to do with elections. It warns the others not to rely on this log,
-            // because this member's copy of the state differs from that of most members.
+            // "Outvoted" means that most members have a different state than this one. The others
+            // must then not rely on this log.
             is_outvoted: self.differs_from_majority,
         }
     }

@@ -250,8 +250,11 @@ impl Replica {
         let NodeReport {
             node: reporter, round_trip_ms, task_users, lacks_memory_controller, ..
         } = report;
+        // Helper processes that still run another release than the node's daemon.
         let old_processes = report.old_processes.clone();
+        // Network troubles, such as a full connection table.
         let network_limits = report.network_limits.clone();
+        // Troubles of the machine, such as a full disk.
         let conditions = report.conditions.clone();
         let memory = report.memory_use.clone();
         let reaches_leader = !report.unreachable_managers.contains(&self.config.address);

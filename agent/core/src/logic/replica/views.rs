@@ -435,15 +435,17 @@ fn projects(state: &State) -> Vec<ProjectView> {
         let script = state.script_of(project)?;
         Some(ProjectView {
             project: project.clone(),
-            // The internal id of the script's active version.
+            // The internal ids of two versions of the script: the one that should be deployed, and
+            // the one that is. They differ until a new version's `configure` has succeeded.
             version: script.version,
-            // The id of the version whose services were last deployed, which can lag behind.
             applied: script.applied,
+            // Why the script's last run has failed, or empty.
             error: script.error.clone(),
             // The number of entries in the project's key-value store.
             keys: state.keys_of(project)?.len(),
             // The number under which `disco history` shows the deployed version.
             number: script.shown_number(),
+            // A version whose deployment has failed, and that the cluster has rolled back.
             failed: script.failed.clone(),
             // The services that a rollback could not return to their earlier settings.
             not_restored: state.not_restored(project),
@@ -519,8 +521,9 @@ fn orphaned_backups(state: &State) -> Vec<OrphanedBackups> {
             deleted_ms: 0,
         });
         let retention_ms = state.backup_retention_ms(&repository.name);
+        // The retention period counts from the last change, normally the volume's removal.
         let expires_at_ms = repository.changed_ms.saturating_add(retention_ms);
-        // The group will be gone when its last repository expires.
+        // `deleted_ms` is the future time at which the last of these backups will be deleted.
         orphaned.deleted_ms = orphaned.deleted_ms.max(expires_at_ms);
         orphaned.repositories.push((number, repository.clone()));
     }

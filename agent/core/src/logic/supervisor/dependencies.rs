@@ -46,10 +46,11 @@ fn is_expected_soon(
     if tasks_to_run().next().is_some() {
         return tasks_to_run().all(|task| task.is_on_its_way_to(condition));
     }
-    // Any tasks that the dependency has here must stop, so an update may be replacing them.
+    // No task of the dependency should run here. If it has tasks that were told to stop, an update
+    // may be about to replace them.
     let may_be_updating = dependency_tasks().next().is_some();
-    // The leader waits for the dependency before it orders a new task. So only a task from before
-    // the daemon's restart has to wait here.
+    // Suppose that an app depends on a database. The leader creates a new task of the app only once
+    // the database is ready. So only an app task from before the daemon's restart must wait here.
     may_be_updating && waiter_predates_daemon
 }
 

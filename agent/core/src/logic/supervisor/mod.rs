@@ -530,7 +530,8 @@ impl TaskSupervisor {
     pub fn task_reports(&self) -> Vec<TaskReport> {
         let mut reports = Vec::with_capacity(self.tasks.len());
         for task in self.tasks.values() {
-            // Do not report the retry of a cron run as starting until current orders confirm it.
+            // A failed run of a cron job may be waiting for a retry (only cron jobs track that). If
+            // the orders may be outdated, newer ones could cancel the retry, so do not report yet.
             let retry_may_be_cancelled =
                 !self.are_orders_trusted && task.attempts.is_retry_pending();
             if retry_may_be_cancelled {

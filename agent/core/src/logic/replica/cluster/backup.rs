@@ -507,9 +507,8 @@ fn plain_backup(
     applied: u64,
     now: u64,
 ) -> Option<PlainBackup> {
-    // `backup_key` encrypts the backup. It is stored as a secret of the default project (`FIRST`),
-    // and all secrets are encrypted with `secrets_key`. So decrypt (`open`) it, which also needs
-    // the secret's name.
+    // The backup's key is stored as a secret of the default project (`FIRST`). Decrypt that secret
+    // with `secrets_key`, which protects all of the cluster's secrets.
     let name = SecretName::new(ProjectName::FIRST, BACKUP_KEY);
     let secrets_key = &config.keyring.as_ref()?.secrets_key;
     let encrypted_key = &state.secrets.as_ref()?.get(&name)?.sealed;
@@ -534,6 +533,7 @@ fn plain_backup(
         images_passphrase: backup.images_passphrase(),
         retention_ms,
         at_ms,
+        // The caller sets this if the upload must also be kept as that day's dated copy.
         is_daily: false,
     })
 }

@@ -1,11 +1,9 @@
-//! Replaces the cluster's certificate authority (CA). Every manager must have the new keys on disk
-//! before the log mentions the new CA.
+//! Replaces the cluster's certificate authority (CA), for `disco ca rotate`.
 //!
-//! The log never contains private keys. So the leader sends them to each member of the group, in
-//! the same way as it sends the keyring (the cluster's private keys) to a new member. It proposes
-//! the new CA only after all members have the keys, so that any later leader can sign certificates.
-//! Nodes that become members meanwhile get the leader's keyring, which contains the new keys. Until
-//! the new CA is proposed, the cluster uses only the old CA, so the client may repeat its request.
+//! Any later leader must be able to sign certificates, but the Raft log never contains private
+//! keys. So the leader first sends each member its *keyring* (the cluster's private keys), with the
+//! new CA's keys added. Nodes that become members meanwhile get that keyring too. Only when all
+//! members have saved it does the leader propose the new CA. Until then, the command can be rerun.
 
 use super::{access::CertificateTrust, contact::LeaderContact, own_seat::LocalRaft};
 use crate::logic::{
@@ -231,10 +229,11 @@ impl Replica {
         self.pending.key_distribution.take_if(|key_distribution| key_distribution.ticket == ticket);
     }
 
-    /// Handles a keyring that the leader sends to a node that is a member already: stores only the
-    /// new CA's keys from it. Returns false if this node refuses the new keys, either because it
-    /// still needs the keys of the last rotation, or because the new keys come from an earlier
-    /// leader.
+    /// Stores the new CA's keys from a keyring that the leader has sent to this member. Returns
+    /// false if this node refuses them.
+    ///
+    /// A keyring has room for only one new CA, so the offered keys overwrite any stored ones. They
+    /// are refused if the stored keys come from a later leader, or may be in use already.
     pub(super) fn accept_next_keys(&mut self, received: Keyring) -> bool {
         // A node without a keyring has nowhere to add the new keys.
         let Some(keyring) = &self.config.keyring else { return false };

@@ -211,7 +211,7 @@ impl LeaderContact {
     }
 
     /// Returns the addresses to try for a report, in order, until a manager answers:
-    /// - Only after a restart: the address that the state records for this node, if it differs.
+    /// - After a restart at a new address: this node's old address, to detect a cloned node.
     /// - The last known leader, and the managers from the last answer.
     /// - The Raft members in the state. `moved` has the new addresses of those that have moved.
     /// - The configured seed addresses.
@@ -224,10 +224,9 @@ impl LeaderContact {
         moved: &MovedManagers,
         stale_check: &StaleMemberCheck,
     ) -> Vec<ManagerAddress> {
-        // After a restart, a member asks its peers whether its data is outdated (`is_asking`). It
-        // may also be a clone that runs from a copied data folder. The original node then still
-        // answers at the recorded address, so try that first, before the managers switch to the
-        // clone.
+        // A member that has just started may be a clone that runs from a copied data folder. The
+        // original node then still answers at the address in the state. Ask there first, because a
+        // report to the leader could replace that address with the clone's.
         let is_checking_after_restart = stale_check.is_asking();
         let record = if is_checking_after_restart { state.nodes.get(&config.node) } else { None };
         let original = record.map(|record| ManagerAddress::to(record.id, record.address.clone()));
@@ -420,8 +419,8 @@ impl Replica {
         if self.raft.is_replacing_data() {
             return false;
         }
-        // The same holds while this node saves a change of its membership. But if the disk hangs,
-        // only reports can show that this node is alive.
+        // While this node is joining or leaving the Raft group, a report would misstate its
+        // membership. But if its disk hangs meanwhile, only reports can show that it is alive.
         if self.raft.is_membership_changing() && !self.monitors.disks.is_stalled(self.now.mono) {
             return false;
         }
@@ -432,8 +431,8 @@ impl Replica {
         };
         let is_leader = self.leading.is_some();
         if is_leader {
-            // A leader uses reports only as probes. If it does not hear from a node that could be a
-            // manager, that node may be following another leader. Its answer would reveal that.
+            // Managers that this leader has lost contact with may have elected another leader. So
+            // this leader sends reports to them, only to find that out from their answers.
             return possible_managers(&self.state, &self.config, is_leader).next().is_some();
         }
         self.follower_wants_to_report(consensus)
@@ -496,13 +495,12 @@ impl Replica {
         let has_unrecorded_reboot =
             || self.state.boot_change(self.config.node, self.config.machine_boot).is_some();
 
-        // `must_report_task_user`: the leader has yet to learn that tasks here run as the daemon's
-        // own Unix user, which it warns about. Findings are local problems, such as a failed
-        // self-test.
         has_no_state
+            // Tasks here run as the daemon's own Unix user, so the status must show a warning.
             || self.must_report_task_user()
             || has_unrecorded_shutdown()
             || has_unrecorded_reboot()
+            // This node has observed something new, such as a full disk.
             || self.has_unreported_findings(term)
             || self.is_own_record_outdated()
     }
@@ -652,8 +650,8 @@ impl Replica {
         }
 
         // A task whose volume can fail over runs only while this node has a lease, a time-limited
-        // permission from the leader. Other nodes renew it by sending reports. The leader renews
-        // its own lease internally.
+        // permission from the leader. This node renews its lease by sending a report, unless it is
+        // the leader itself.
         let lease_due = if self.leading.is_none() {
             self.tasks.supervisor().lease_due().map(|at| at.max(self.contact.next_report))
         } else {

@@ -135,9 +135,9 @@ impl StaleMemberCheck {
         }
         let mut members =
             state.nodes.values().filter(|node| node.member.is_some() && node.id != config.node);
-        // The member asks in rounds, and `tried_at` is when the last finished round began. Asking
-        // is complete once all members have answered. It is also complete once a round has begun
-        // after `SILENT_MEMBER_TIMEOUT_MS`, which gives members that boot slowly time to answer.
+        // This member tries all addresses in turn, again and again. `tried_at` is the start time of
+        // its last full round. Silent members may still be booting, so give up on them only if
+        // they were tried again after the timeout.
         let is_complete = asking.tried_at.is_some_and(|tried_at| {
             tried_at >= asking.since + SILENT_MEMBER_TIMEOUT_MS
                 || members.all(|node| asking.answered.contains(&node.id))
@@ -167,9 +167,10 @@ impl StaleMemberCheck {
             return self.disregard_log(node, log, consensus, now);
         }
 
-        // Require candidates to have what `node` has committed. Normally only the answers right
-        // after a restart count. An answer from a group that `disco recover` has rebuilt always
-        // counts: it keeps this member from electing a second leader in the old group.
+        // Require candidates to have what `node` has committed, in two cases:
+        // - This member is still checking its data after a restart.
+        // - `disco recover` has built a new Raft group without this member. No candidate of the old
+        //   group has the new group's entries, so this member cannot help elect a second leader.
         if self.is_asking() || is_from_rebuilt_group(log, state) {
             self.required_log = self.required_log.max(log.committed);
         }
@@ -192,14 +193,14 @@ impl StaleMemberCheck {
     /// Handles the answer of a `node` whose state differs from that of most managers. Its log may
     /// be wrong, so candidates must not be required to have its entries.
     fn disregard_log(&mut self, node: NodeId, log: &LogFacts, consensus: &RaftNode, now: u64) {
-        // `required_log` is the log position that candidates must have, taken from earlier answers.
-        // If `node` has committed at least that far, it may be the one that gave this position.
-        // Unless this member has the entry itself, forget the position and ask everyone again.
+        // This member votes only for candidates whose logs reach `required_log`. That position may
+        // come from an earlier answer of `node`, and so may be wrong. If this member's own log does
+        // not reach it either, drop the requirement and ask all peers again.
         let lacks_required_entry = consensus.last_position() < self.required_log;
         let may_be_its_source = self.required_log <= log.committed;
         if lacks_required_entry && may_be_its_source {
             self.required_log = LogPosition::default();
-            // Also forget the temporary requirement of uncommitted entries.
+            // `preferred_log` is a second, temporary minimum for candidates, from the same answers.
             self.preferred_log = LogPosition::default();
             self.preferred_until = 0;
             self.start_asking_peers(now);

@@ -277,12 +277,12 @@ impl Replica {
     /// Creates the leader's state after this node has won the election for `term`.
     fn start_leading(&mut self, term: u64) {
         self.outbox.log(LogLevel::Info, format!("this node is the leader in term {term}"));
-        // The timestamps in the log define the cluster's time. A leader measures whether that time
-        // is ahead of the voters' clocks, in order to correct it. Begin that measurement afresh.
+        // The cluster has a shared clock. If that stays ahead of most voters' own clocks for a
+        // while, the leader sets it back. Restart the timer for that.
         self.time.restart_measurement();
 
-        // An earlier leader may have logged such a correction. New proposals must wait until it has
-        // been applied.
+        // The log may have an unapplied entry that sets the clock back. New proposals must wait
+        // until that entry is applied.
         let is_clock_correction = |command: &Command| matches!(command, Command::ClockSetBack(_));
         let correction_index = self.raft.find_unapplied(is_clock_correction, self.applied.index());
         let mut leading = LeaderState::new(term, correction_index, &self.config, self.now.mono);
@@ -293,7 +293,7 @@ impl Replica {
         let needs = std::mem::take(&mut self.contact.memory_needs);
         leading.observed.memory = plan::MemoryObservations::inheriting(needs);
 
-        // Add this node's own memory use. The list holds at most one measurement, the newest.
+        // Add the latest measurement of this node's own memory use, if there is one.
         if let Some(local_memory) = self.contact.memory.list().first() {
             leading.observed.memory.set(self.config.node, local_memory.clone());
         }

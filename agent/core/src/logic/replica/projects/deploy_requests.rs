@@ -208,7 +208,8 @@ fn check_operation(
             if project == allowed_project && run.spec.secrets().all(is_secret_name) =>
         {
             if let Some(permissions) = permissions {
-                // The task is new, so it has no deployed `external` address to keep (`None`).
+                // A deployed service may keep connecting to its `external` address without a
+                // permission. The task is new, so pass `None` for that address.
                 permissions.check_service(&run.service, &run.spec, None)?;
             }
             // If the task joins another service's network namespace, check that service too.

@@ -42,8 +42,8 @@ impl Replica {
     }
 }
 
-/// Decrypts a stored evaluation. Returns `None` unless this cluster encrypted it for these modules
-/// of this project.
+/// Decrypts a stored evaluation. Returns `None` unless this cluster has encrypted it for the same
+/// `project` and the same source `files` of the script.
 pub(super) fn open_evaluation(
     keyring: &Keyring,
     project: &ProjectName,

@@ -3,8 +3,10 @@
 //!
 //! A secret such as `postgres://app:${PASSWORD}@db` is stored filled in, with a `Composition` that
 //! gives each variable's byte range. It can thus be split into `Piece`s: plain text, or a
-//! variable's value. `disco secret set PASSWORD` overrides the variable for tasks, but keeps the
-//! stored text.
+//! variable's value.
+//!
+//! `disco secret set PASSWORD` *overrides* the variable: tasks get the new value in place of the
+//! stored one.
 
 use crate::logic::{
     seal::SecretCipher,
@@ -94,7 +96,7 @@ impl Composer<'_> {
             for Piece { bytes: content, variable } in self.resolve(secret, piece)? {
                 let start = result.len();
                 result.extend(shell_escape_if(content.clone(), is_quoted));
-                // Add the number of variables to the size, so that empty ones are limited too.
+                // Count one extra byte per variable, or there could be any number of empty ones.
                 if result.len() + uses.len() > SECRET_BYTES_MAX {
                     return Err(format!(
                         "it is larger than {SECRET_BYTES_MAX} bytes after its variables are \
@@ -121,7 +123,8 @@ impl Composer<'_> {
             }
         }
 
-        // Encrypt before hashing, so that nobody without the key can test guesses of the text.
+        // Store a hash of the template, which "frames" the variables. Encrypt it before hashing, so
+        // that nobody without the key can test guesses of the text.
         let template_hash = codec::fingerprint(&self.seal(secret, &template));
         Ok((result, Composition { uses, frame: template_hash }))
     }
@@ -146,8 +149,9 @@ impl Composer<'_> {
 
     /// Decides what to store for one `piece` of a `secret` that the client has sent.
     ///
-    /// Plain text stays as it is, and a variable normally gets the value that was sent. The result
-    /// is a single piece, unless a missing value is taken from a stored secret that has several.
+    /// Plain text stays as it is, and a variable normally gets the value that was sent. If the
+    /// client lacks the value, the stored one is used. That may contain variables of its own, so
+    /// the result can be several pieces.
     ///
     /// # Errors
     /// The client lacks the variable's value, and so does the cluster.
@@ -155,8 +159,8 @@ impl Composer<'_> {
         let Some(mut variable) = piece.variable else { return Ok(vec![piece]) };
         let sent_value = piece.bytes;
 
-        // A task that deploys from Git gets its variables from the cluster's secrets. Record the
-        // secret that supplied this value, if any. Changing that secret overrides the variable.
+        // In an automatic deploy from Git, the value may come from one of the cluster's secrets.
+        // Remember which one, so that tasks get the new value when that secret changes.
         variable.deploy_secret = self.matching_deploy_secret(&variable.name, &sent_value);
 
         // A client that lacks the value says instead where an earlier apply has stored it.
@@ -233,8 +237,9 @@ impl Composer<'_> {
             return Some(vec![piece]);
         }
 
-        // It has none, for example because a user has set the secret by hand. But if the secret is
-        // declared as just `${VARIABLE}` (`is_whole`), its whole text is the value.
+        // No range is stored, for example because a user has set the secret by hand. But if the
+        // Compose file now defines the secret as just `${VARIABLE}` (`is_whole`), the whole stored
+        // text can serve as the variable's value.
         if !hint.is_whole {
             return None;
         }
@@ -242,8 +247,8 @@ impl Composer<'_> {
         if self.state.override_of(self.project, variable).is_some() {
             return None;
         }
-        // If the secret has several pieces, it contains variables of its own. Return those
-        // unchanged.
+        // The stored text may come from an earlier definition with other variables, such as
+        // `postgres://app:${PASSWORD}@db`. Its pieces are then returned unchanged.
         let mut pieces = self.pieces_of(secret)?;
         if let [plain_text] = &mut pieces[..] {
             // The secret has no other variables, so record all of its text as this variable.

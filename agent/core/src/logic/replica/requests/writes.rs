@@ -207,8 +207,8 @@ impl Replica {
         }
     }
 
-    /// Checks a complete command from a client. If nodes with an older build could not read the
-    /// command, converts it to a form that they know.
+    /// Checks a log command that a client has built itself. If nodes with an older build could not
+    /// read the command, converts it to a form that they know.
     fn prepare_client_command(&self, command: Command) -> Result<Command, WriteError> {
         Ok(match command {
             // `ServiceReject` rolls an update back and marks it as failed. Until the whole cluster
@@ -218,8 +218,8 @@ impl Replica {
             {
                 Command::ServiceRollback(name)
             }
-            // For the default project, `within` returns the equivalent older command, if there is
-            // one.
+            // Older builds know only the default project, and have separate commands for most
+            // changes to it. `within` converts those changes, and leaves all others as they are.
             Command::Project { project, change } => Command::within(project, change),
             // Older builds do not know an image's CPU architectures.
             Command::ImageSet { name, digest, bytes, .. } if !self.state.allows(kinds::BUILDS) => {
@@ -319,6 +319,8 @@ impl Replica {
     /// transfers leadership, and the client must repeat the request to the next leader. If the
     /// leader is the only voter, another node must become a voter first.
     fn hand_over_before_removal(&mut self, ticket: RequestTicket, commands: Vec<Command>) {
+        // Whether this node could stop being a manager, for example because a worker can replace
+        // it.
         let can_leave = self
             .with_plan_input(|input| plan::can_change_role(input, input.me, Role::Worker).is_ok())
             .unwrap_or_default();
@@ -341,6 +343,7 @@ impl Replica {
         }
         match successor {
             Some(successor) => consensus.transfer(successor),
+            // Have the reconciliation loop make another node a voter, which can then take over.
             None => self.ask_to_step_down(),
         }
         self.outbox.reply(

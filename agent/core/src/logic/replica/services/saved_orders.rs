@@ -92,6 +92,10 @@ impl SavedOrders {
     }
 
     /// Records that the write in progress has failed, and schedules another attempt.
+    ///
+    /// If an old file remains, a restarted daemon could start the wrong tasks. So the tasks that
+    /// the file may be wrong about count as unsaved (`Outdated`). If that lasts too long, the node
+    /// reports its disk as failed instead (`Unwritable`).
     pub(super) fn handle_failed(&mut self, failure: OrdersFailure, now: u64, outbox: &mut Outbox) {
         let Some(attempted_tasks) = self.in_progress.take() else { return };
         // The code that writes the file tries to delete it after a failure, so that no outdated
@@ -101,8 +105,7 @@ impl SavedOrders {
             outbox.log(LogLevel::Error, format!("cannot save this node's orders: {why}"));
         }
 
-        // Find the tasks that are in this write but not the previous one, or the other way round.
-        // If an old file remains on disk, it may be wrong about them.
+        // The tasks that this write should have added to the file, or removed from it.
         let changed = &self.last_attempted ^ &attempted_tasks;
         // Work out what is on the disk now, given what any earlier failure left there.
         let file = match self.failure.take().map(|earlier| earlier.file) {

@@ -2,9 +2,9 @@
 //! them to the supervisor, which decides when to start and stop each task, and reports the tasks'
 //! state to the cluster until the cluster's record is correct.
 //!
-//! A Raft member reads its orders from its own copy of the state; any other node gets them in the
-//! leader's answer to a report. After a start, that copy may be old. So the daemon first asks a
-//! leader, and uses the copy only once it has reached the log index in the answer.
+//! A worker gets its orders in the leader's answer to a report. A Raft member reads them from its
+//! own copy of the state, which may be old after a restart. So it too asks the leader first, and
+//! uses its copy only once that has reached the log index in the answer.
 //!
 //! The latest orders are saved on disk. A daemon that starts and finds no manager follows them
 //! after a while. Until then, running tasks keep running, but tasks that end are not started again.
@@ -502,9 +502,8 @@ impl Replica {
     /// its own copy of the state, provided that this copy lists the node and is no older than the
     /// answer.
     fn refresh_orders(&mut self) {
-        // The leader gets no such answer, because it does not report to itself. Give it a
-        // placeholder with its own log index. Its state is then never older than that "answer", so
-        // the state is used below.
+        // The code below needs an answer, but the leader does not report to itself. So store an
+        // empty answer with the current log index, which makes that code use the leader's state.
         if self.is_caught_up_leader() && self.tasks.leader_orders.is_none() {
             self.tasks.leader_orders =
                 Some(NodeOrders { index: self.applied.index(), ..NodeOrders::default() });

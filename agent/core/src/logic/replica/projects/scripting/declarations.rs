@@ -60,22 +60,22 @@ impl Replica {
             );
         }
 
-        // Only check for drift. A cluster that was restored from a backup may lack the digest.
+        // This version is deployed already, so only check for drift. A restore from a backup can
+        // lose the stored digest, and a mismatch then proves nothing.
         let has_lost_digest = self.state.is_declaration_digest_unknown(script);
         timetable.has_drifted = match stored.evaluation {
-            // The script's process has already compared this run with the saved output.
+            // The process that ran the script was given the recording, and has compared the two.
             Some(_) => report.has_drifted,
             None => digest_differs && !has_lost_digest,
         };
-        // As an exception, propose the declaration if the digest was lost and so does not match.
-        // That stores the digest again.
+        // To store a lost digest again, propose the declaration. That changes no service.
         if has_lost_digest {
             self.propose_declaration(timetable, version, declaration, None, digest_differs);
         }
     }
 
-    /// Proposes a script's `declaration` for the Raft log if it `has_changed`. That completes a
-    /// pending reload, unless the proposal fails and the script must run again.
+    /// Proposes a script's `declaration` for the Raft log if it `has_changed`. If the user has
+    /// requested a reload, also marks that as done.
     ///
     /// `encrypted_evaluation` is a recording of this run's result, which a rollback reuses.
     /// `timetable` tracks this project's script calls and their status.
@@ -102,9 +102,8 @@ impl Replica {
             self.propose_for_script(timetable, ProjectChange::Declare { version, declaration });
         }
 
-        // `configured_version` is the version for which `configure` has run. If the proposal has
-        // failed, `propose_for_script` has cleared it to make `configure` run again. The reload
-        // must then stay pending.
+        // If the proposal has failed, `configure` runs again later, so the reload is not done yet.
+        // `propose_for_script` requests that run by clearing `configured_version`.
         let will_run_again = timetable.configured_version.is_none();
         if !will_run_again {
             timetable.is_reloading = false;

@@ -216,7 +216,7 @@ impl HookScheduler {
     /// But once the running ones have used up their time slice, another project's hook starts in
     /// parallel, so that a slow script cannot block the others.
     fn call_next_hook(&mut self, state: &State, config: &Config, now: u64, outbox: &mut Outbox) {
-        // The time slice has an end time only while a running hook is still within it.
+        // Start nothing while a running hook has some of its time slice left.
         let is_within_time_slice = self.hooks_time_slice_end(now).is_some();
         if is_within_time_slice {
             return;
@@ -234,7 +234,8 @@ impl HookScheduler {
             let Some(hook) = setup_hook.or_else(|| timetable.next_call(state)) else { continue };
             self.last_project_index = index;
 
-            // A former leader takes its last hooks from a queue. If this is one of them, remove it.
+            // If this node has lost the leadership, `hook` is the first of its queued final calls,
+            // such as `follower`. Remove it from that queue. On a leader, this does nothing.
             self.timetables[index].dequeue_call_after_leadership();
             return self.call_hook(index, hook, state, config, now, outbox);
         }
@@ -435,15 +436,15 @@ fn script_call(
         ScriptHook::Configure => timetable::CONFIGURE,
         ScriptHook::Leader => timetable::LEADER,
         ScriptHook::Follower => "follower()",
-        // The caller normally replaces this with the callback's own name. It does not for callbacks
-        // that react to a loss of leadership, which are logged as `follower()`.
+        // This name is for callbacks that react to a loss of leadership. For any other callback,
+        // the caller overwrites it with the callback's own name.
         ScriptHook::Registered { .. } => "follower()",
         ScriptHook::Eval { .. } => "eval",
     };
 
-    // Old releases let scripts coerce values, for example a secret to `[object Object]`. A script
-    // keeps the rules under which it was applied, so that an upgrade changes nothing. `kind` is the
-    // cluster's feature level at that time, and `PLAIN_VALUES` the first strict level.
+    // Old releases silently converted a script's invalid values, for example a secret to the text
+    // `[object Object]`. Since version `PLAIN_VALUES` of the log format, that is an error. Scripts
+    // that were applied earlier keep the old behaviour, so that an upgrade does not break them.
     let log_version_when_applied = modules.kind;
     let predates_strict_values = log_version_when_applied < Some(kinds::PLAIN_VALUES);
     ScriptCall {
@@ -468,6 +469,9 @@ fn script_call(
 /// Suppose that the script uses `nginx:1`. The executor resolves that tag to a digest, and looks up
 /// the image's `VOLUME`s and ports. When the same script runs again after an election, it must get
 /// the same answers, even if the tag has moved. So it is given the earlier ones.
+///
+/// For a new script, the executor looks a tag up in `pinned`, and then in `pushed`. Failing that,
+/// the pull policy decides between an earlier digest and asking the registry.
 fn known_images(project: &ProjectName, modules: &ModuleSet, state: &State) -> KnownImages {
     let script = state.script_of(project);
 
@@ -482,11 +486,11 @@ fn known_images(project: &ProjectName, modules: &ModuleSet, state: &State) -> Kn
         digests.extend(state.images_of_services(project));
     }
 
-    // A script that only runs for `disco plan` is not stored, so its version is 0. It previews a
-    // new version, and so follows the rules for new versions.
+    // Version 0 marks a script that only runs for `disco plan`.
     let is_plan = modules.version == 0;
-    // Projects that an old release has deployed get no automatic volumes, such as those for an
-    // image's `VOLUME`s, so that an upgrade changes no service.
+    // A newly applied script gets automatic volumes, such as those for an image's `VOLUME`s, and so
+    // does its plan. One that an old release has deployed gets none, so that an upgrade changes no
+    // service.
     let has_automatic_volumes = state.uses_implicit_volumes(project, is_plan);
     let pushed = state.pushed_images().map(|(name, image)| (name.to_owned(), image.digest));
     KnownImages {
@@ -495,9 +499,7 @@ fn known_images(project: &ProjectName, modules: &ModuleSet, state: &State) -> Kn
         remembered_tags: state.kept_tags(project),
         // The digests that `disco plan` showed for this version, which its deployment must use.
         pinned: modules.images.clone().unwrap_or_default(),
-        // How the executor resolves a tag. If this script is already deployed, it keeps the digest
-        // in `by_name`. Otherwise it tries `pinned`, then `pushed`, and then follows the pull
-        // policy.
+        // A script that is already deployed must keep the digests in `by_name`.
         keeps_digests: is_deployed,
         // The `VOLUME` paths of the images that the project's services run.
         volumes: state.volumes_of_images(project),

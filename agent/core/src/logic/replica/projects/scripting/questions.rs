@@ -85,8 +85,8 @@ impl HookScheduler {
                 // script's saved output.
                 call.evaluation = decrypt_saved_output(config, &call.project, &call.modules);
             } else {
-                // Forbid implicit conversions, such as of a secret to a string. They are tolerated
-                // only in scripts that an old release has deployed, and this is new code.
+                // The user has just sent this script or expression. So reject invalid values, which
+                // old releases silently converted, such as a secret to the text `[object Object]`.
                 call.converts_values = false;
             }
             let id = self.call_script(call, outbox);
@@ -408,8 +408,9 @@ impl Replica {
         secrets: &SecretChanges,
         missing_files: &[RequiredUpload],
     ) -> Option<String> {
-        // Options from the `COMPOSE` version of the log format onwards are available only once the
-        // cluster has finished upgrading to a release that has them.
+        // The script may use options that need a newer version (`kind`) of the log format than the
+        // cluster allows yet. The user must then finish the upgrade first. Only the versions since
+        // Compose support was added are checked here.
         let needed_log_version = declared.kind();
         if needed_log_version >= kinds::COMPOSE && !self.state.allows(needed_log_version) {
             return Some(TOO_EARLY.into());
@@ -584,8 +585,8 @@ fn planned_builds(
         return None;
     }
     Some(PlannedBuilds {
-        // A version from a deploy certificate carries that certificate's permissions. A version
-        // without any is unrestricted.
+        // If a restricted client, such as a CI job, has sent the script (`modules`), that client's
+        // permissions must allow builds. `None` means no restrictions.
         may_build: modules.permissions.is_none_or(Permissions::may_build),
         is_admin: question.is_admin,
         ..state.planned_builds(&question.project, declared, local_images)

@@ -341,14 +341,14 @@ impl Replica {
                 // The callback may have cancelled timers by calling their `stop()`.
                 timetable.hooks.stop_timers(&report.stopped);
 
-                // Note whether the script has "drifted": it now declares other services than the
-                // deployed ones.
+                // If the script's process had to be restarted for this call, `configure` has run
+                // again. Note whether it has declared other services than the deployed ones.
                 self.note_drift(timetable, report.has_drifted);
 
-                // The callback has thrown no exception, so its next call need not be delayed.
+                // The callback has thrown no exception, so reset the growing delay between retries.
                 timetable.hooks.reset_backoff_of_current_call();
-                // It still counts as failed if it has caught a "permission denied" error from the
-                // cluster. `refusal` is that error, or `None`.
+                // The callback may have caught a "permission denied" error from the cluster. Record
+                // that as a failure anyway, so that the user sees it in the status.
                 report.refusal
             }
             Err(error) => Some(error),

@@ -142,7 +142,7 @@ fn move_order(
 /// Completes `base_order` for restoring a backup into the new volume `arriving`. Returns `None` if
 /// that volume is no longer to be restored from the order's repository.
 ///
-/// Until it is complete, a new volume is kept in the trash's list, hence its type.
+/// `TrashedVolume` is the type of any volume that is not in use, including an unfinished new one.
 fn restore_order(
     base_order: BackupOrder,
     arriving: &TrashedVolume,
@@ -155,7 +155,7 @@ fn restore_order(
 
     // Allow restoring only the readable files of a damaged backup if all of these hold:
     // - The cluster can record damage (`reports_damage`).
-    // - The restore goes to another name, so that partial data never replaces the volume.
+    // - The new volume has another name than the original, so partial data cannot replace that.
     // - The restore cannot fall back to an older backup (`began_with` is unset).
     let may_lack_files = base_order.reports_damage
         && state.repository(repository)?.volume_name() != arriving.name.as_str()
@@ -229,7 +229,7 @@ fn backup_order(
     let is_awaited_by_update = state.awaited_volumes().contains(name);
 
     // Each of these features is off until the whole cluster runs the release that introduced it.
-    // The constants name releases, after other features that came with them.
+    // `PLACES` and `HISTORY` are just names for the version numbers of those releases.
     let supports_unverified_backups = state.allows(kinds::PLACES);
     let supports_verifying_packs = state.allows(kinds::HISTORY);
 
@@ -237,7 +237,7 @@ fn backup_order(
     Some(BackupOrder {
         is_automatic: target.is_automatic,
         // Backups that run more often than hourly are later thinned out to one per hour or day.
-        // Only such a schedule sets `due_round_ms`.
+        // `due_round_ms`, the scheduled time, is set only if this backup may be deleted that way.
         is_thinnable: target.due_round_ms.is_some(),
         verifies: needs_full_verification(target, at_ms, verify_ms, is_awaited_by_update),
         // In a bucket, the backup counts even if reading it back fails.

@@ -253,9 +253,11 @@ fn facts_to_record(
         return None;
     }
     Some(BackupDetails {
-        // Each backup also reads back some of the repository's older files (packs), to detect
-        // damage. Record the progress of that check only if the node has done its part.
+        // To detect damage, each backup reads back the next share of the repository's older files
+        // (packs). `read_until_ms` marks where the next share begins. Advance it only if the node
+        // has really read this backup's share.
         read_until_ms: if facts.has_verified_packs { new_read_until_ms } else { None },
+        // Whether the backup is of a single mounted file instead of a folder.
         is_file: if state.allows(kinds::FILE_BACKUPS) { facts.is_file } else { None },
         // Whether the backup has skipped device files.
         lacks_devices: if state.allows(kinds::SKIPPED_DEVICES) {
@@ -290,7 +292,8 @@ fn standby_outcome_change(
                 // The standby is unpacked into the volume `number`.
                 volume: Some(number),
                 reason: bounded(&reason, EVENT_TEXT_BYTES_MAX),
-                // The volume is unusable. Only a restore salvages files from a damaged backup.
+                // `true` would put the volume into use with just the readable files. That is never
+                // done for a standby.
                 is_filled: false,
             });
         }
