@@ -136,7 +136,8 @@ pub struct RestoreSummary {
 pub struct CheckSummary {
     /// Number of files, not counting folders.
     pub files: u64,
-    /// Bytes read from the repository.
+    /// Bytes verified. A chunk of the snapshot counts with its uncompressed length, and a file of
+    /// the sample with its stored length.
     pub bytes: u64,
 }
 

@@ -57,7 +57,7 @@ pub(crate) struct Packs<'a> {
     waiting: Vec<(File, u64, IndexPack)>,
     /// Packs that are uploaded, but not listed in an index file yet.
     unlisted: IndexFile,
-    /// How many packs the next index file waits for. It doubles with each file, up to `INDEX_PACKS`.
+    /// How many packs the next index file waits for. Doubles with each file, up to `INDEX_PACKS`.
     packs_per_index: usize,
     /// Bytes written to the repository, or waiting to be uploaded.
     pub new_bytes: u64,

@@ -20,8 +20,9 @@ use std::collections::BTreeMap;
 /// repository is unused.
 const WASTE_DIVISOR: u64 = 5;
 
-/// The tag of the snapshots that thinning may delete. A node reports the id of each new snapshot, so
-/// without this tag a wrong id could have any older backup deleted.
+/// The tag of the snapshots that may be deleted before they expire (`ExpiredSnapshots::thinned`). A
+/// node reports the id of each new snapshot, so without this tag a wrong id could have any older
+/// backup deleted.
 pub const THINNABLE_TAG: &str = "disco:thinnable";
 
 /// Selects the snapshots to delete: `up_to` and all older snapshots, unless they are `kept` or not

@@ -283,7 +283,7 @@ impl Walk<'_, '_> {
         let failed = |source| top.failed(path, source);
 
         // Compare the file with the checksums of its old chunks, to find the changed ranges. The
-        // closure is a progress callback, which is not needed here.
+        // closure would watch the length of a pause, but the services are running here.
         let pieces = chunker
             .fingerprints
             .compare(file, entry.metadata.size, old_pieces, &mut || ())

@@ -1,4 +1,5 @@
-//! Compatibility with release 69c97c8. `ExpectedServer::SavedManagerOfOldRelease` exists for that release too.
+//! Compatibility with release 69c97c8. `ExpectedServer::SavedManagerOfOldRelease` exists for that
+//! release too.
 
 use super::JoinToken;
 use disco_model::cluster::token::PresentedToken;

@@ -26,7 +26,7 @@ const VERSION: &str = "# version ";
 const KEYRING: &str = "keyring";
 const CA_KEY: &str = "ca.key";
 const TOKEN: &str = "token";
-/// The largest of these files has well under 1 KiB.
+/// Valid files are far smaller than this.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
 /// An error with one of these files.

@@ -18,10 +18,10 @@
 //! | a node, for Raft messages, snapshots, membership, forwarded requests, renewals, logs | `drivers/peers` | that node, by id and key |
 //! | a node that reports to a manager it knows | `drivers/peers/report.rs` | that node, by id and key |
 //! | a node that reports to a seed, or to a node that another node named | `drivers/peers/report.rs` | a manager |
-//! | a node that joins | `drivers/peers/join.rs` | a manager, by the CA whose digest is in the token |
-//! | a launched machine that downloads the program, with curl | `provider/aws/user_data.sh` | a manager, by the CA in its user data |
+//! | a node that joins | `daemon/startup/join.rs`, `drivers/peers/join.rs` | a manager, by the CA whose digest is in the token |
+//! | a launched machine that downloads the program, with curl | `agent/provider/src/aws/user_data.sh` | a manager, by the CA in its user data |
 //! | `discod links`, which calls the same process on another node | `agent/net/src/links/transport/carrier.rs` | that node, by id |
-//! | a node that reads a list of seeds, or asks the cloud | `provider/seeds.rs`, `sigv4-ec2` | a server certified by a public web CA |
+//! | a node that reads a list of seeds, or asks the cloud | `agent/provider/src/seeds.rs`, `sigv4-ec2` | a server certified by a public web CA |
 //! | a node that posts a notice | `drivers/notify.rs` | a server certified by a public web CA |
 //! | a node that calls a registry or an ACME CA | `drivers/images`, `drivers/acme` | as above, or by a configured CA |
 
@@ -39,10 +39,10 @@ pub enum ExpectedServer {
     Manager(Option<NodeId>),
     /// One of the managers listed in the user's `.disco` folder.
     SavedManager(KnownManagers),
-    /// Like `SavedManager`, but for managers of release 69c97c8, whose certificates do not say that they
-    /// are managers. The caller must check that the server is a manager before it sends any other
-    /// request. To keep that check valid, every later handshake must show the same key as the first
-    /// one.
+    /// Like `SavedManager`, but for managers of release 69c97c8, whose certificates do not say that
+    /// they are managers. The caller must check that the server is a manager before it sends any
+    /// other request. To keep that check valid, every later handshake must show the same key as the
+    /// first one.
     SavedManagerOfOldRelease(KnownManagers, Arc<OnceLock<Vec<u8>>>),
 }
 

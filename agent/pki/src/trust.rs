@@ -84,8 +84,8 @@ impl TlsTrust {
         Arc::default()
     }
 
-    /// Forbids callers to use `ExpectedServer::SavedManagerOfOldRelease` from now on, because the cluster has
-    /// finished its upgrade from release 69c97c8.
+    /// Forbids callers to use `ExpectedServer::SavedManagerOfOldRelease` from now on, because the
+    /// cluster has finished its upgrade from release 69c97c8.
     pub fn refuse_unproven(&self) {
         self.refuses_unproven.store(true, Ordering::Relaxed);
     }

@@ -1,7 +1,7 @@
 //! Decides which certificates TLS accepts.
 //!
 //! The cluster's CA must have signed the certificate, and the certificate must name the cluster.
-//! Administrator certificates and deploy certificates must be valid now. An expired node
+//! Administrator, deploy and read-only certificates must be valid now. An expired node
 //! certificate is accepted, because nodes authenticate each other by the keys in the node list, and
 //! their clocks may be wrong. TLS also accepts callers without a certificate, because a joining
 //! node has none. The gRPC services let such callers do nothing but join.

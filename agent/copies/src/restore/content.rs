@@ -87,8 +87,8 @@ pub(super) fn write(
             };
             let fetched = repository.stream(pack, &blobs, nearby, &mut |part| writer.push(part));
 
-            // After an error, erase the unverified bytes, so that no person relies on them. A later
-            // restore would not, because its list does not mark these chunks as present.
+            // After an error, erase the unverified bytes, so that nobody mistakes them for restored
+            // data. A later restore fetches these chunks again.
             fetched.inspect_err(|_| drop(punch(file, offset, end - offset)))?;
             writer.result.map_err(failed)?;
             if writer.is_zero {

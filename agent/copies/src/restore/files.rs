@@ -176,7 +176,7 @@ impl Files<'_, '_, '_> {
             let create_flags =
                 if is_reused { OFlags::empty() } else { OFlags::CREATE | OFlags::EXCL };
             let file = File::from(open(folder, name, OFlags::RDWR | create_flags).map_err(failed)?);
-            // `self.zeros` caches the id of an all-zero chunk, so that it is not fetched again.
+            // `self.zeros` collects the ids of all-zero chunks, so that they are not fetched again.
             content::write(self.repository, &mut self.zeros, &file, entry, failed)?;
             set_attributes(file.as_fd(), node)
         } else {

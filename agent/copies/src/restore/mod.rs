@@ -199,8 +199,8 @@ pub fn restore(
 pub enum SnapshotOwner {
     /// The snapshot has the ids that containers see.
     OfContainer(u32),
-    /// The snapshot has the ids of its machine, as with restic and up to log kind 9. These ids
-    /// differ from the containers' ids only on a node without root.
+    /// The snapshot has the ids of its machine, because restic or an older release (up to log
+    /// format 9) has made it. They differ from the containers' ids only on a node without root.
     OfMachine(u32),
 }
 

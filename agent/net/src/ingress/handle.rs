@@ -99,7 +99,7 @@ impl Ingress {
         let _ = self.supervisor.role.port_status_changed.1.recv().await;
     }
 
-    /// Returns recent visitor requests, which the process keeps in memory. The batch is empty if
+    /// Returns recent visitor requests, which the process keeps in memory. The page is empty if
     /// the process is not running, or is from an older release.
     pub async fn requests(&self, filter: RequestFilter) -> RequestPage {
         self.ask(Message::Requests(filter)).await.unwrap_or_default()

@@ -176,8 +176,9 @@ impl UpstreamPool {
                 opened_ms: now_ms(),
                 host: if upstream.upstream_port.is_secure { upstream.host } else { "" }.into(),
             };
-            // If the chosen task did not answer, the connection leads to another task. It must then
-            // return to the pool of that other task.
+            // If the chosen task did not answer, the connection leads to another task. Hold that
+            // task's pool instead, so that the request counts towards its load. The connection
+            // itself is then not pooled.
             let is_chosen_task = connected_task == task;
             let (_, pool) =
                 if is_chosen_task { (task, pool) } else { self.choose(upstream, connected_task) };

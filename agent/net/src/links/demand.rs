@@ -13,8 +13,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The longest time that an errand keeps a task awake afterwards. Nightly backups must not leave
-/// all services awake at once.
+/// The longest time that a task stays awake after maintenance, such as `disco exec`. Nightly
+/// backups must not leave all services awake at once.
 const IDLE_TIMEOUT_AFTER_MAINTENANCE: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy)]
@@ -32,7 +32,7 @@ pub(super) struct DemandTracker {
 }
 
 struct TaskUsage {
-    /// The number of connections and errands that use the task now.
+    /// The number of connections and maintenance commands that use the task now.
     uses: usize,
     /// How long the task must be unused to count as idle.
     idle_timeout: Option<Duration>,

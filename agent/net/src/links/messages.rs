@@ -50,8 +50,8 @@ pub(crate) enum Message {
     /// Asks for duplicates of the sockets that listen at addresses of the node.
     #[n(17)]
     Listeners,
-    /// A DNS query from the relay that a release up to kind 9 has started beside a container
-    /// without root. The answer is an `Option<ByteVec>`, with `None` for an outside name.
+    /// A DNS query from the relay that an older release (up to log format 9) has started beside a
+    /// rootless container. The answer is an `Option<ByteVec>`, with `None` for an outside name.
     #[n(32)]
     LegacyDnsQuery {
         #[n(0)]

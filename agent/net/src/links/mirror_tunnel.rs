@@ -125,20 +125,20 @@ async fn connect_to_peer(keys: &Keys, number: u64, peer: &MirrorPeer) -> io::Res
 }
 
 /// Opens the loopback connection between this process and the local DRBD, for the traffic of one
-/// TLS connection (`carrier`). DRBD expects the primary node to connect first, so the secondary
-/// node waits for a message from the primary's end of the tunnel.
+/// TLS connection (`carrier`). DRBD expects the writer to connect first, so the mirror waits for a
+/// message from the writer's end of the tunnel.
 async fn connect_kernel(
     kernel: &KernelEnd,
     buffers: &RefCell<Buffers>,
     carrier: &Carrier,
 ) -> io::Result<Async<TcpStream>> {
     match kernel {
-        // On the primary, this process accepts DRBD's connection, and then tells the other node.
+        // On the writer, this process accepts DRBD's connection, and then tells the other node.
         KernelEnd::Accepts(listener) => {
             let (socket, _) = listener.accept().await?;
             carrier.send_control(buffers, FrameKind::Open, &[]).await.map(|()| socket)
         }
-        // On the secondary, this process waits for that message, and then connects to DRBD.
+        // On the mirror, this process waits for that message, and then connects to DRBD.
         KernelEnd::Dials(address) => {
             carrier.next_message(buffers).await?;
             Async::<TcpStream>::connect(*address).await

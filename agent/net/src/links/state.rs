@@ -248,7 +248,7 @@ impl LinksState {
         self.idle_carriers.borrow_mut().remove(&node);
     }
 
-    /// Makes new connections try this node's tasks last, for the time `AVOID_DURATION`.
+    /// Makes new connections try the tasks of `node` last, for the time `AVOID_DURATION`.
     pub(super) fn deprioritize_node(&self, node: NodeId) {
         let mut deprioritized_nodes = self.deprioritized_nodes.borrow_mut();
         deprioritized_nodes.retain(|_, since| since.elapsed() < AVOID_DURATION);

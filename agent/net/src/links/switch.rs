@@ -42,9 +42,9 @@ pub(super) struct Switch {
     /// rest, this is the newest table.
     pub applied: RefCell<Rc<LinksSettings>>,
     pub address_owners: RefCell<AddressOwners>,
-    /// Whether the runner has taken an order, or cannot.
+    /// Whether an attempt to have the runner configure the switch has finished, even with an error.
     pub is_settled: Cell<bool>,
-    /// Why the runner has refused the switch or the newest order.
+    /// Why the runner has refused to create the switch, or to apply its newest configuration.
     pub refusal: RefCell<Option<String>>,
     pub tun: RefCell<Option<Rc<Async<Tun>>>>,
     /// The switch's `nf_conntrack_count`. `None`: there is no switch.
@@ -53,7 +53,7 @@ pub(super) struct Switch {
     pub held_packets: RefCell<Vec<HeldPacket>>,
     /// See `SwitchOrder::nodes`.
     pub node_addresses: RefCell<Vec<AddressRange>>,
-    /// The buffer of all lanes. Empty at rest.
+    /// The buffer that all lanes share. It is allocated on demand, and freed every few seconds.
     pub buffer: RefCell<Vec<u8>>,
     /// Unused sockets in the switch: for services, and for visitors.
     pub sockets: RefCell<[Vec<OwnedFd>; 2]>,
@@ -107,7 +107,7 @@ impl Switch {
         self.lanes.borrow().get(&node)?.failure.clone()
     }
 
-    /// Wakes `switch_client`, because the runner may need a new order.
+    /// Wakes `switch_client`, because the switch may need a new configuration.
     pub(super) fn request_update(&self) {
         // If the channel is full, a wake-up is already pending.
         let _ = self.changes.0.try_send(());

@@ -41,7 +41,7 @@ use std::{
     time::Duration,
 };
 
-/// The newest kind of log commands in that release.
+/// The newest Raft log format that the old release reads.
 const OLD_RELEASE_LOG_VERSION: u32 = 7;
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(1);
 const FAKE_REQUEST_DELAY: Duration = Duration::from_millis(500);

@@ -477,7 +477,7 @@ impl ResidentProcesses {
     }
 }
 
-/// The sockets at which processes of this role may listen, whatever their rank.
+/// The sockets of the predecessors, the current process and a possible successor.
 fn all_sockets(files: ProcessFiles<'_>) -> Vec<PathBuf> {
     files
         .predecessors()

@@ -30,7 +30,8 @@ const LINKS_MAX: usize = 40;
 pub enum Shape {
     /// One file or folder, as from [`super::pack::walk`].
     One,
-    /// Like `One`. If it is a folder's content, the target also gets that folder's owner and mode.
+    /// Like `One`, but folders that exist already, including the target, also get their metadata
+    /// from the archive.
     Whole,
     /// Any entries, to be unpacked into an existing folder. This follows links in that folder, so
     /// only a process that is confined to a root may use it.
@@ -147,7 +148,8 @@ struct Placing {
     owners: Owners,
     /// The folders that the archive has named.
     listed_folders: HashSet<PathBuf>,
-    /// The new folders. They get their modes and times last.
+    /// The new folders, and with `Shape::Whole` the existing ones too. They get their modes and
+    /// times last.
     folders_awaiting_metadata: Vec<(PathBuf, Entry)>,
     left_out: u64,
     buffer: Vec<u8>,

@@ -127,7 +127,7 @@ impl IdRanges {
         })
     }
 
-    /// Like [`IdRanges::write_id_maps`], for a namespace nested in an outer namespace that has the map
+    /// Like [`IdRanges::write_id_maps`], for a namespace nested in an outer namespace with the map
     /// `outer_map`. Call this from within the outer namespace.
     ///
     /// # Errors

@@ -18,15 +18,15 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-/// The cost of a request includes a buffer of this size, so a body this small needs no spare memory.
+/// A request's cost includes a buffer of this size, so a body this small needs no spare memory.
 const SMALL_BODY_BYTES: usize = PIECE_BYTES[2];
 
 /// Reads `source` until it ends, and returns the length of the body. Afterwards `source` still
 /// yields the whole body, including its trailers or its error.
 ///
-/// Returns `None` if the body takes longer than `UNSIZED_BODY_WAIT_MS_MAX`, is larger than `bytes_max`
-/// or `UNSIZED_BODY_BYTES_MAX`, or does not fit into the buffers' spare memory. Also returns `None`
-/// for a broken body, and for one with trailers, which only chunks can carry.
+/// Returns `None` if the body takes longer than `UNSIZED_BODY_WAIT_MS_MAX`, is larger than
+/// `bytes_max` or `UNSIZED_BODY_BYTES_MAX`, or does not fit into the buffers' spare memory. Also
+/// returns `None` for a broken body, and for one with trailers, which only chunks can carry.
 pub(crate) async fn measure(source: &mut BodySource, bytes_max: Option<u64>) -> Option<u64> {
     let bytes_max = bytes_max.unwrap_or(u64::MAX).min(UNSIZED_BODY_BYTES_MAX as u64);
     let mut pieces = VecDeque::new();
@@ -60,7 +60,7 @@ pub(crate) async fn measure(source: &mut BodySource, bytes_max: Option<u64>) -> 
     length
 }
 
-/// Adds `data` to the pieces. Small pieces are merged, because each buffer takes at least one block.
+/// Adds `data` to the pieces. Merges small pieces, because each buffer takes at least one block.
 fn append(pieces: &mut VecDeque<io::Result<BodyPiece>>, data: Buffer) {
     match pieces.back_mut() {
         _ if data.is_empty() => {}

@@ -79,7 +79,7 @@ impl RecentMinutes {
     /// Notes that the request that was just counted has failed.
     ///
     /// If the list of paths is full, a new path replaces the rarest one and inherits its count (the
-    /// Space-Saving algorithm). So a scanner can neither grow the list nor displace a frequent path.
+    /// Space-Saving algorithm). So a scanner cannot grow the list or displace a frequent path.
     pub(super) fn count_error(&mut self, path: &str, status: u16) {
         self.latest.errors += 1;
         let paths = &mut self.latest.failing_paths;

@@ -46,7 +46,7 @@ struct Events {
     epoll: OnceCell<OwnedFd>,
     sockets: RefCell<Slab<Rc<Readiness>>>,
     timers: RefCell<Slab<(u64, Waker)>>,
-    /// A lower bound for the deadlines of all alarms.
+    /// A lower bound for the deadlines of all timers.
     earliest_ms: Cell<u64>,
     now_ms: Cell<u64>,
     /// The async tasks that have yielded, and that run again after the next `epoll_wait`.
@@ -61,7 +61,7 @@ pub(crate) fn now_ms() -> u64 {
     EVENTS.with(|events| events.now_ms.get())
 }
 
-/// Runs the event loop on this thread until the future completes. Sockets and alarms work only
+/// Runs the event loop on this thread until the future completes. Sockets and timers work only
 /// inside this loop.
 ///
 /// # Errors
@@ -128,7 +128,7 @@ pub(crate) fn wake_all_timers() {
     EVENTS.with(|events| events.wake_due_timers(NEVER));
 }
 
-/// Frees the unused slots in the tables of sockets and alarms.
+/// Frees the unused slots in the tables of sockets and timers.
 pub(crate) fn shrink() {
     EVENTS.with(|events| {
         events.sockets.borrow_mut().shrink_to_fit();
@@ -137,7 +137,7 @@ pub(crate) fn shrink() {
 }
 
 impl Events {
-    /// Wakes the alarms that are due at `up_to_ms`, and recomputes `earliest_ms`.
+    /// Wakes the timers that are due at `up_to_ms`, and recomputes `earliest_ms`.
     fn wake_due_timers(&self, up_to_ms: u64) {
         let mut earliest_ms = NEVER;
         for (_, (at_ms, waker)) in self.timers.borrow_mut().iter_mut() {
@@ -164,8 +164,8 @@ const ASLEEP: u8 = 2;
 /// The epoll key of the waker's eventfd. No socket has this key.
 const WAKER_KEY: u64 = u64::MAX;
 
-/// Wakes the event loop. Only another thread can find the loop asleep: async-io's thread, which
-/// watches the connections to the daemon and to `discod links`.
+/// Wakes the event loop. Only another thread can find the loop asleep: a helper that has hashed a
+/// password, or async-io's thread, which watches the connections to the daemon and `discod links`.
 struct LoopWaker {
     state: AtomicU8,
     file: OwnedFd,

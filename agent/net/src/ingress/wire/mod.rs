@@ -138,7 +138,7 @@ impl WireStream {
     }
 
     /// Sends all of `output`, encrypting it if TLS is on. Bytes that the socket does not accept yet
-    /// stay in `sealed` for the next call.
+    /// stay in `ready_to_send` for the next call.
     pub(super) fn poll_flush(&self, cx: &Context<'_>) -> Poll<io::Result<()>> {
         let mut sealed = self.ready_to_send.borrow_mut();
         match &self.tls {

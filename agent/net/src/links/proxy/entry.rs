@@ -40,8 +40,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Send keepalive packets after this idle time. Without them, the kernel would forget a redirected
 /// connection after five idle days (`nf_conntrack_tcp_timeout_established`).
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(3600);
-/// A visit to another node is probed after this idle time, and then at this interval. A visitor who
-/// only reads would otherwise never learn that the node is gone.
+/// The keepalive time and interval for an outside client's connection to a task on another node. A
+/// client that only reads would otherwise never learn that the node is gone.
 const REMOTE_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The connection to a task.

@@ -12,7 +12,7 @@ use std::{
 };
 
 /// How many bytes to copy at once. A piece of this size, plus the one byte that gives the message's
-/// `Kind`, fits into one TLS record (RFC 8446, 5.1).
+/// `FrameKind`, fits into one TLS record (RFC 8446, 5.1).
 pub(super) const CHUNK_BYTES: usize = 16 * 1024 - 1;
 /// The maximum size of an encrypted TLS record (RFC 8446, 5.2).
 pub(super) const RECORD_BYTES_MAX: usize = 5 + 16 * 1024 + 256;
@@ -39,7 +39,7 @@ impl Default for Buffers {
 }
 
 impl Buffers {
-    /// Moves up to `CHUNK_BYTES` bytes between two sockets with splice(2), without blocking. The bytes
+    /// Moves up to `CHUNK_BYTES` bytes between two sockets with splice(2), without blocking. They
     /// pass through a pipe that all connections share, so the pipe must be empty again afterwards.
     ///
     /// Returns how many bytes were read, which is 0 at the end of `from`, and those of them that

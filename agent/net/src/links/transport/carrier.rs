@@ -35,8 +35,7 @@ use std::{
 /// The protocol's name in the TLS handshake (ALPN). Each protocol between nodes has its own name,
 /// so no node confuses two protocols.
 const PROTOCOL: &[u8] = b"disco-link/1";
-/// `CONNECT_TIMEOUT` is the time limit for connecting to one address. `HANDSHAKE_TIMEOUT` is the time limit for a
-/// TLS handshake.
+/// The time limits for connecting to one address, and for a TLS handshake.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the other node may take to answer a request. Before it answers, it has to connect to a
@@ -47,7 +46,7 @@ const HANDSHAKE_BYTES_MAX: usize = 16 * 1024;
 /// If sent data is not acknowledged within this time, the connection is considered broken, for
 /// example because a cable was pulled.
 const USER_TIMEOUT_MS: u32 = 15_000;
-/// How many messages may wait in `waiting`.
+/// How many messages may wait in `Carrier::queued_messages`.
 const QUEUED_MESSAGES_MAX: usize = 4;
 
 pub(in crate::links) struct Carrier {
@@ -57,9 +56,9 @@ pub(in crate::links) struct Carrier {
     tls: RefCell<Tls>,
     /// The start of a TLS record that has only partly arrived.
     partial_record: RefCell<Vec<u8>>,
-    /// True until the first call of `receive`. That call must not wait for the socket, because
-    /// messages may have arrived together with the end of the handshake. Such messages are already
-    /// in `partial_record` or inside rustls.
+    /// True until the first call of `receive_records`. That call must not wait for the socket,
+    /// because messages may have arrived together with the end of the handshake. Such messages are
+    /// already in `partial_record` or inside rustls.
     is_first_receive: Cell<bool>,
     /// Whether the last read did not fill its buffer, so that another read would find nothing.
     is_drained: Cell<bool>,

@@ -18,8 +18,7 @@ use std::{
 /// How many carriers to one node may be opened at the same time. This is below that node's limit,
 /// because its side of a handshake finishes a moment later than ours.
 const CONCURRENT_DIALS_MAX: usize = 6;
-/// Give up if a node has closed every new connection for this long. `RETRY_DELAY` is the pause between
-/// two tries.
+/// Give up if a node has closed every new connection for this long.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -40,9 +39,9 @@ struct Queue {
 }
 
 impl Dialer {
-    /// Runs `attempt`, which opens a connection to `node`, once fewer than `CONCURRENT_DIALS_MAX` other attempts
-    /// for that node are running. The node closes connections if too many handshakes come from one
-    /// address, so an attempt that it closes is retried.
+    /// Runs `attempt`, which opens a connection to `node`, once fewer than `CONCURRENT_DIALS_MAX`
+    /// other attempts for that node are running. The node closes connections if too many handshakes
+    /// come from one address, so an attempt that it closes is retried.
     ///
     /// # Errors
     /// The error of `attempt`, or of an earlier attempt that found the node unreachable while this

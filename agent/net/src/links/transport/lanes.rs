@@ -18,7 +18,8 @@ use std::{
 };
 
 pub(in crate::links) const LANE_COUNT: u8 = 8;
-/// Both nodes may open a lane at the same moment, and each may have a successor.
+/// How many lanes to one peer may be open. Each number can occur four times: both nodes may open it
+/// at the same moment, and during an upgrade each node runs two `discod links` processes.
 const OPEN_MAX: usize = 4 * LANE_COUNT as usize;
 /// Packets up to this size are collected, and sent in one TLS record.
 const SMALL_BYTES: usize = 2048;

@@ -137,8 +137,8 @@ impl Allocator {
         unsafe { libc::free(block) }
     }
 
-    /// Empties the cache if no [`BlockReuse`] exists. This also runs after each addition to `CACHED_BLOCKS`,
-    /// because the last user may have left meanwhile.
+    /// Empties the cache if no [`BlockReuse`] exists. This also runs after each addition to the
+    /// cache, because the last guard may have been dropped meanwhile.
     fn empty_cache_if_off(&self) {
         if GUARD_COUNT.load(SeqCst) == 0 {
             free_kept_blocks();
