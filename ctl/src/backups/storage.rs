@@ -26,8 +26,9 @@ use std::{
 /// No file that `disco` reads from a place is longer.
 const FILE_BYTES_MAX: u64 = BACKUP_BYTES_MAX as u64;
 const PAGES_MAX: usize = 10_000;
-/// Gives a cluster's folder to the node's user, whose id may differ from that on the lost server.
-/// The place itself follows if the old user has owned it.
+/// A shell script that gives a cluster's backup folder to the node's user, whose id may differ from
+/// that on the lost server. It changes the parent folder too, if the old user owns that and is not
+/// root.
 const HAND_OVER: &str = r#"[ -d "$path" ] && new=$(id -u disco 2>/dev/null) || exit 0
 old=$(stat -c %u "$path"); [ "$old" != "$new" ] || exit 0
 [ "$old" = 0 ] || [ "$(stat -c %u "$path/..")" != "$old" ] || chown disco "$path/.."

@@ -28,9 +28,10 @@ use std::{
     sync::Arc,
 };
 
-/// Where the node keeps the given files, in memory.
+/// The folder in which the node keeps the `small_files`, in memory.
 const GIVEN: &str = "/run/build";
-/// An earlier `disco-build` would skip the bases, and look for their names in a registry.
+/// A shell command that fails in a builder image that is too old to build base images. Its
+/// `disco-build` would skip them, and look for their names in a registry.
 const NEEDS_BASES: &str = "[ -e /run/build/id ] || { echo 'the builder image is too old for FROM \
     with the image of another service: run `disco image rm disco-builder`' >&2; exit 1; }\n";
 const GIVEN_BYTES_MAX: u64 = 1 << 20;
@@ -137,7 +138,8 @@ impl BuildInput {
         !self.folders.is_empty()
     }
 
-    /// Whether the node must have kept a folder.
+    /// Whether the input has only the changes of some context, so that the node needs its cached
+    /// copy.
     pub fn is_partial(&self) -> bool {
         self.folders.iter().any(|folder| folder.base.is_some())
     }

@@ -60,10 +60,12 @@ struct Sent {
     /// See [`BuildRecipe::fingerprint`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     fingerprint: Option<String>,
-    /// The same without the paths that its services mount, if there are any.
+    /// The fingerprint without the paths that the image's services mount. `None` if they mount
+    /// none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     unmounted: Option<String>,
-    /// Both are those of [`BuildRecipe::narrowed`].
+    /// Whether both fingerprints cover only the files that the Dockerfile copies; see
+    /// [`BuildRecipe::narrowed`].
     #[serde(default)]
     is_narrow: bool,
     /// See [`Builder::can_export_oci_layout`].

@@ -12,8 +12,8 @@ use disco_model::volumes::mirror::MirrorState;
 use proto::v1;
 use std::time::{Duration, Instant};
 
-/// A wait for a mirror fails if nothing changes for this long. A hundredth of a large volume takes
-/// longer, so one that is catching up has no limit.
+/// A wait for a mirror fails if the mirror has not been catching up for this long. While it catches
+/// up there is no limit, because one percent of a large volume can take longer.
 pub const STILL_MAX: Duration = Duration::from_secs(120);
 
 pub fn is_in(volume: &v1::Volume, state: MirrorState) -> bool {

@@ -30,29 +30,30 @@ use std::{
 pub struct TakenOver {
     pub stack: String,
     pub phase: Phase,
-    /// The way back has begun, while Disco has the data.
+    /// A move back to Docker has begun, but Disco still has the newest data.
     pub is_returning: bool,
     pub docker_project: String,
-    /// Its id.
+    /// The id of the node on whose machine Docker ran the stack.
     pub node: String,
-    /// The node is on the machine of the project folder, and no other machine applies to it.
+    /// Whether the node is on the same machine as the project folder, and is not reached with
+    /// `--socket`.
     pub is_local: bool,
-    /// Where the move was begun.
+    /// The path of the project folder in which the move was begun.
     pub project_folder: String,
     pub at_ms: u64,
-    /// When the last copy was made, by the cluster's clock.
+    /// When the last volume was copied from Docker, by the cluster's clock.
     pub filled_ms: u64,
     /// Where the node has each bind mount, by its [`portable`] source.
     pub folders: BTreeMap<String, String>,
-    /// Those of `folders` that stand for a written `./` path are backed up, as its volume would be.
-    /// The moves of 5608299a have not begun that.
+    /// Whether the `folders` that are mounted writable as `./` paths get backups, as volumes do.
+    /// This is false for a local node, and in the records of release 5608299a.
     pub backs_up: bool,
-    /// By the names in the project.
+    /// The moved services, by their names in the project.
     pub services: BTreeMap<String, TakenService>,
     pub volumes: Vec<CopiedVolume>,
-    /// In the order in which they start.
+    /// Docker's containers, in the order in which they start.
     pub containers: Vec<FormerContainer>,
-    /// The volumes of Docker in which the way back has saved what it replaces.
+    /// The Docker volumes in which a move back to Docker has saved the data that it replaces.
     pub saved: BTreeSet<String>,
 }
 
@@ -61,14 +62,18 @@ pub struct TakenOver {
 pub struct TakenService {
     /// The name under which Docker's image was pushed.
     pub image: Option<String>,
-    /// That image runs while the file has this `image`. `None`: it is built, or was pulled since.
+    /// The tag that the Compose file named at the move. The service runs `image` for as long as the
+    /// file names this tag. `None` if the service is built, or the tag was pulled or pushed since.
     pub stands_for: Option<String>,
     /// Further entries of `volumes`.
     pub mounts: Vec<String>,
     pub ports: Option<TakenPorts>,
 }
 
-/// `opened` replaces `declared`, while the file's `ports` still has all entries of `written`.
+/// A service's ports at the time of the move. `written` has the entries of `ports` in the Compose
+/// file, and `declared` the same entries as options of the service. `opened` has the ports that
+/// Docker had opened. They replace `declared` for as long as the file keeps all entries of
+/// `written`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TakenPorts {
     pub written: Vec<Value>,
@@ -80,7 +85,7 @@ pub struct TakenPorts {
 pub struct CopiedVolume {
     /// The name in the project.
     pub name: String,
-    /// On the way back, it may be a path.
+    /// The name of Docker's volume. In a move back to Docker, this may be a path.
     pub in_docker: String,
     /// A service that mounts it, by its name in the project, and where.
     pub service: String,
@@ -91,14 +96,15 @@ pub struct CopiedVolume {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FormerContainer {
     pub id: String,
-    /// As `--restart` takes it.
+    /// The restart policy, in the form of Docker's `--restart`.
     pub restart: String,
     /// It starts when Docker gets the stack back.
     pub runs: bool,
     pub started_at: String,
     /// Docker's `Ports`, which it forgets at a stop.
     pub ports: Value,
-    /// The move has not seen it so: the way back has found it, or has set `runs`.
+    /// Set by a move back to Docker, if the container did not exist at the first move, or was
+    /// stopped then and is to start now.
     #[serde(default)]
     pub is_added: bool,
 }

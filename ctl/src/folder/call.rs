@@ -111,8 +111,8 @@ impl Context {
     }
 
     /// Checks whether this folder runs its project on the shared node. If so, sets `self.node` to
-    /// the path of that node's state folder. May also set `self.project`, if the folder's files
-    /// name no project.
+    /// that node's folder, the parent of its `.disco/`. May also set `self.project`, if the
+    /// folder's files name no project.
     fn attach_to_shared_node(&mut self) {
         let Ok(shared_node) = Machine::of_user() else { return };
         let projects = self.projects_on_shared_node(&shared_node);

@@ -58,7 +58,7 @@ const UPGRADED: &str = "upgraded";
 /// - `managers`: the ids of the nodes that `disco` connects to, one per line
 /// - `upgraded`: exists once `disco` has seen that the cluster can no longer have managers that
 ///   run the old release with the commit id 69c97c8 (`commands/compat.rs`)
-/// - `addresses`: the addresses of these nodes (`host:port`), one per line
+/// - `addresses`: the managers' addresses (`host:port`), one per line
 /// - `seeds`: the names or lists that lead to the managers if none of those answers, one per line
 /// - `ca.crt`, `admin.crt`, `admin.key`: the cluster's CA certificate, and the folder's own
 ///   certificate with its key
@@ -69,8 +69,8 @@ const UPGRADED: &str = "upgraded";
 /// - `build-args.PROJECT`: the arguments of the last `disco build`
 /// - `uploads.PROJECT`: the mounted files that this folder has applied (`upload_history.rs`)
 /// - `seen.PROJECT`: the newest version that this folder knows of (`cluster/version.rs`)
-/// - `machine`: the only file in a folder of the machine's node (`machine.rs`), whose own `.disco/`
-///   has all the others
+/// - `machine`: marks a folder that runs on the shared node (`machine.rs`); the cluster's files are
+///   then in that node's own `.disco/`
 /// - `drill`, `drill-passed`: exist if the cluster is a drill, and once that has passed
 /// - `restoring`: exists from the beginning of a restore until the cluster has the backup
 /// - `lock` and `journal.jsonl`: see [`Context::lock`] and `journal.rs`

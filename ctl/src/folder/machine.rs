@@ -15,15 +15,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Below the user's home. It is a project folder like any other.
+/// The shared node's folder, relative to the user's home. It is a project folder like any other.
 pub(super) const NODE_FOLDER_IN_HOME: &str = ".local/share/disco/node";
-/// In that folder: a file with the [`Owner`] of each project.
+/// The subfolder of the node's folder that has one file for each project, with its [`Owner`].
 pub(super) const PROJECT_RECORDS_FOLDER: &str = "projects";
-/// In the `.disco` of an owner: the path that the folder had at its last `disco up`. It tells a
-/// moved folder from a new one.
+/// A file in the `.disco` of a folder that runs on the shared node. It holds the path that the
+/// folder had at its last `disco up`, which tells a moved folder from a new one.
 pub(super) const SHARED_NODE_MARKER: &str = "machine";
-/// Beside that: it exists if the folder has no cluster.js, and has begun with the Compose file that
-/// its `.env` names.
+/// A marker file in a project's `.disco`. It exists if the folder has been run with the Compose
+/// files that its `.env` names, without a cluster.js that imports them.
 pub const FOLLOWS_ENV_FILE: &str = "follows-env-file";
 
 pub struct Machine {
@@ -33,7 +33,7 @@ pub struct Machine {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
     pub folder: PathBuf,
-    /// That of the Compose file, which `-f` can name from anywhere.
+    /// The directory of the Compose file. It may differ from `folder`, because of `-f`.
     pub directory: PathBuf,
     /// See `Context::is_local_run`.
     #[serde(default)]
@@ -121,7 +121,7 @@ impl Machine {
     }
 
     /// Removes this node's record of which project folder owns `project`. `folder` is the current
-    /// path of that project folder, whereas `self.folder` is the node's state folder.
+    /// path of that project folder, whereas `self.folder` is the node's folder.
     ///
     /// If `folder` owns no other project, also removes the two marker files that `disco up` has
     /// left in its subfolder `.disco`.

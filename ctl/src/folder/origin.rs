@@ -1,7 +1,8 @@
 //! What a version records about the folder that has applied it.
 //!
 //! With this record, the next apply can tell a routine deploy from one that undoes somebody's work
-//! or opens a new port. A version without it, as from an earlier release, only causes more questions.
+//! or opens a new port. A version without it, as from an earlier release, only causes more
+//! questions.
 
 use super::checkout::Checkout;
 use disco_model::projects::variables::StoredVariables;

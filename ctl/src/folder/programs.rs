@@ -53,8 +53,8 @@ impl Program {
     }
 }
 
-/// Searches a program for the version string that `agent/build.rs` gives to debug builds. The program
-/// may be for another architecture, so it cannot be asked with `--version`.
+/// Searches a program for the version string that `agent/build.rs` gives to debug builds. The
+/// program may be for another architecture, so it cannot be asked with `--version`.
 fn is_debug_build(mut bytes: &[u8]) -> bool {
     // `skip_until` is fast even if `disco` is a debug build itself.
     while bytes.skip_until(b'(').is_ok_and(|skipped| skipped > 0) {

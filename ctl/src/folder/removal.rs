@@ -37,7 +37,8 @@ impl Context {
         Ok(names.iter().all(|name| REMOVED_LAST.iter().any(|last| name == last)))
     }
 
-    /// Removes the files that an interrupted removal has left behind, except for the lock file.
+    /// Removes `cluster.json` and the journal, which an interrupted removal has left behind.
+    /// `.gitignore` and the lock file stay.
     pub fn finish_removal(&self) -> Result<(), Failure> {
         self.remove(CLUSTER)?;
         self.remove(JOURNAL)

@@ -507,8 +507,9 @@ impl Machine {
         machine.as_root_by_stdin(what, format!("{command} </dev/null"), Duration::MAX).await
     }
 
-    /// Runs a command as root, and sends its standard output to `sink` as it arrives. This works only
-    /// with the built-in client, and with a login shell that prints no greeting, as in cloud images.
+    /// Runs a command as root, and sends its standard output to `sink` as it arrives. This works
+    /// only with the built-in client, and with a login shell that prints no greeting, as in cloud
+    /// images.
     pub async fn stream_as_root(
         &self,
         what: &str,

@@ -14,8 +14,8 @@ const TRIES: usize = 3;
 /// PAM pauses after a wrong password.
 const CHECK_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 
-/// By machine, for as long as this process runs. The lock also keeps the prompts of several
-/// machines apart.
+/// The sudo passwords that the user has typed, by machine. The lock also keeps the prompts of
+/// several machines apart.
 static PASSWORDS: Mutex<BTreeMap<String, Vec<u8>>> = Mutex::new(BTreeMap::new());
 
 #[derive(Clone)]

@@ -20,9 +20,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
-/// The kernel accepts a connection at once, even on an overloaded machine.
+/// The time limit for the TCP connection. It is short, because the kernel accepts a connection at
+/// once, even on an overloaded machine.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
-/// How long such a machine may then take for the handshake, for the login, and for a sign of life.
+/// The time limit for the handshake, for the login, and for an answer to keepalives.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
 /// `disco` keeps at most this many bytes of a command's stdout. The same limit applies to stderr.
@@ -34,7 +35,8 @@ pub struct Session {
     /// The name of the machine in error messages.
     pub machine: String,
     pub(super) output_bytes_max: usize,
-    /// If set, the built-in client sends the standard output of commands here instead of keeping it.
+    /// If set, the built-in client sends the standard output of commands here instead of keeping
+    /// it.
     pub(super) stdout_sink: Option<smol::channel::Sender<Vec<u8>>>,
 }
 

@@ -67,7 +67,7 @@ impl AccessChanges {
             .collect()
     }
 
-    /// Returns a warning that names the foreign sources, if there are any.
+    /// Returns a warning that names the `unmanaged` sources, if there are any.
     pub fn warning_about_unmanaged_rules(&self) -> Option<String> {
         (!self.unmanaged.is_empty()).then(|| {
             format!(
@@ -92,7 +92,8 @@ impl AccessChanges {
 
     /// Asks the user for confirmation if the changes would lock out `caller`, the address of this
     /// machine (`None` if unknown). If the user agrees, the ranges that admit the caller go into
-    /// [`Project::ranges_to_close_at_end`], and stay open until the bootstrap no longer needs the cluster.
+    /// [`Project::ranges_to_close_at_end`], and stay open until the bootstrap no longer needs the
+    /// cluster.
     ///
     /// # Errors
     /// The user does not agree.

@@ -34,9 +34,10 @@ pub const CHOSEN: &str = "chosen-backup";
 
 #[derive(Default)]
 pub struct RestorePlaces {
-    /// Those that this machine can read.
+    /// The backup locations that this machine can read.
     pub open: Vec<Arc<Storage>>,
-    /// The keys that replace those which a bucket refuses.
+    /// New access keys for the buckets that refuse the backup's keys, each with the name of its
+    /// secret.
     pub new_keys: Vec<(SecretName, SecretValue)>,
     /// A path in `.disco/`, and the encrypted backup. A repeated restore goes on with that file,
     /// although the place may have a newer one by then.

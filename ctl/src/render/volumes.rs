@@ -403,7 +403,8 @@ pub fn moves(volume: &v1::Volume, status: &v1::Status) -> String {
     format!("moves to {}: {step}", name_of(&volume.moves_to, &status.nodes))
 }
 
-/// Returns the repository with the newest backup, even if it is on the volume's own node.
+/// Returns the repository with the newest backup, even if it is on the volume's own node. Backups
+/// of the current data take precedence over those of data that has been replaced.
 fn latest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
     let made = volume.copies.iter().filter(|backups| backups.at_ms > 0);
     made.max_by_key(|backups| (!backups.of_other_data, backups.at_ms))
@@ -453,7 +454,7 @@ fn is_detached(volume: &v1::Volume) -> bool {
     volume.disk.as_ref().is_some_and(|disk| disk.state == DiskStep::Free.as_str())
 }
 
-/// Formats the amount of data, like `1.2 GiB in 3120 files`.
+/// Formats the amount of data, like `1.2GiB in 3120 files`.
 pub fn amount(data: &v1::VolumeData) -> String {
     let more = if data.partial { "more than " } else { "" };
     let files = if data.files == 1 { "file" } else { "files" };

@@ -2,8 +2,8 @@
 //!
 //! A message has three kinds of lines: `error:` says what failed, `caused by:` says why (each cause
 //! explains the line above it), and `hint:` says what to do next. All of them are sentences written
-//! for people, never the debug output of a value. They may quote any input: `redact` removes secrets
-//! when a message is shown.
+//! for people, never the debug output of a value. They may quote any input: `redact` removes
+//! secrets when a message is shown.
 
 use super::{
     redact,

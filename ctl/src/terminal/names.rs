@@ -7,12 +7,13 @@ use std::{
     sync::{Mutex, MutexGuard},
 };
 
-/// These may have the name of a service. It stays after such a word, and in code that may mean one.
+/// Kinds of things that may have the same name as a service. A name that follows one of these words
+/// is not shortened.
 const OTHER_KINDS: [&str; 5] = ["volume", "secret", "image", "host", "network"];
 
 static SHORT_NAMES: Mutex<ShortNames> = Mutex::new(ShortNames(BTreeMap::new()));
 
-/// By the longer name.
+/// Maps each full name to its short form.
 struct ShortNames(BTreeMap<String, String>);
 
 pub fn learn(names: BTreeMap<String, String>) {

@@ -368,7 +368,7 @@ async fn ask_for_layers(client: &mut Client, name: &str) -> Vec<v1::FileInfo> {
     }
 }
 
-/// Reads an archive, and lets the person and the node know that it goes on.
+/// Reads an archive, counts the bytes for the progress bar, and sends keepalive pieces to the node.
 struct Source<'a> {
     file: File,
     bytes_read: &'a AtomicU64,

@@ -25,7 +25,8 @@ impl Client {
         }
     }
 
-    /// Waits until the nodes have looked at their bind mounts again, as they do for an empty dry run.
+    /// Makes the nodes examine their bind mounts again, and waits for that. An empty dry run has
+    /// this effect.
     pub async fn refresh_paths(&mut self) -> Result<(), CallError> {
         self.check_all(&[]).await
     }

@@ -46,10 +46,11 @@ use std::{
 /// busy with other hooks of cluster.js. If the leader changes, the new leader loads the modules
 /// from the beginning.
 const LOADED_MAX: Duration = Duration::from_secs(90);
-/// How many lines of a crashed task are shown, and how long the nodes may take to send them.
+/// How many log lines of a crashed task are shown.
 const LAST_LINES: usize = 10;
 /// How far back a task's log is searched for the output of its failed health check.
 const SEARCHED_LINES: u32 = 500;
+/// How long the nodes may take to send the logs of all crashed tasks.
 const LAST_LINES_WITHIN: Duration = Duration::from_secs(15);
 const KEEPS_TRYING: &str = "the cluster keeps trying; `disco status` shows the progress";
 
@@ -365,8 +366,8 @@ async fn follow(
 /// cannot be read.
 async fn last_lines(client: &mut Client, service: &str, task: &str) -> Option<Vec<String>> {
     // Task ids have the form `SERVICE.NUMBER`. A database migration that precedes an update runs as
-    // a temporary service of its own, which `service_of_migration_job` recognizes by its name. If the task is
-    // such a migration, read that service's log instead.
+    // a temporary service of its own, which `service_of_migration_job` recognizes by its name. If
+    // the task is such a migration, read that service's log instead.
     let migration_job = task
         .rsplit_once('.')
         .map(|(migration_job, _)| migration_job)

@@ -20,10 +20,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A service that is quicker than this needs no reason for the wait. After a reason, the next one
-/// comes no sooner than this either.
+/// How long to wait before printing why a service is not ready, and between two such reasons.
 const REASON_AFTER: Duration = Duration::from_secs(2);
-/// On a compact screen, the bar is reason enough for this long, and during a download.
+/// The same for compact output, where the progress bar already shows that the wait goes on.
 const COMPACT_REASON_AFTER: Duration = Duration::from_secs(15);
 /// An error names at most this many services, one per line.
 pub(super) const LISTED_MAX: usize = 10;
@@ -32,7 +31,7 @@ pub(super) const LISTED_MAX: usize = 10;
 #[derive(Default)]
 pub(super) struct Reported {
     services: BTreeMap<String, Awaited>,
-    /// The services that have had their attempt during this wait.
+    /// The unchanged services that were already retried, or seen updating, during this wait.
     tried: BTreeSet<String>,
     patience: StallTimer,
 }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceDependencies {
     pub after: BTreeSet<String>,
-    /// Those of `after` that are to end first.
+    /// The services in `after` that must run to completion first.
     pub jobs: BTreeSet<String>,
     /// Those of `after` without `required: false`.
     pub required: Vec<String>,

@@ -42,7 +42,8 @@ pub struct Draft {
     pub origin: Origin,
 }
 
-/// They belong to one call. As options, they would give the image another name.
+/// The `--pull` and `--no-cache` of one command. They are kept apart from the build's options,
+/// because changed options give the image another name.
 #[derive(Clone, Copy, Default)]
 pub struct BuildFlags {
     pub pull: bool,

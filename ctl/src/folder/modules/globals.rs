@@ -23,7 +23,7 @@ use std::{
     ops::ControlFlow,
 };
 
-/// For each module.
+/// The maximum number of warnings for one module.
 const WARNINGS_MAX: usize = 5;
 
 /// Returns a warning for each name that `module` uses but that neither it nor the script engine

@@ -125,7 +125,8 @@ impl Modules {
         self.stacks.iter().flat_map(|stack| &stack.mounted_files)
     }
 
-    /// Reads the folder alone. What is to be applied needs `cluster::variables::modules`.
+    /// Reads the modules from the folder, without the variables that the cluster has stored. For a
+    /// plan or an apply, use `cluster::variables::modules` instead.
     ///
     /// # Errors
     /// There is no cluster.js, an imported file is missing, hidden or outside of the folder, or the

@@ -18,7 +18,7 @@ use std::{
     io::{BufReader, Read as _},
 };
 
-/// Whoever may apply a project can store bytes that unpack without end.
+/// Limits the unpacked size, because anybody who may apply a project could store a zip bomb.
 const UNPACKED_BYTES_MAX: u64 = 64 << 20;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

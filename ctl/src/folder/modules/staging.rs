@@ -14,7 +14,8 @@ use std::{env, fs};
 /// `cluster.deploy` tells the app its address in these.
 pub const HOST_VARIABLE: &str = "DEPLOY_DOMAIN";
 pub const URL_VARIABLE: &str = "DEPLOY_URL";
-/// And it passes its option `public`, and `CommandOverrides::build_args`, in these.
+/// `cluster.deploy` passes its option `public`, and the names for `CommandOverrides::build_args`,
+/// in these variables.
 pub const SITE_VARIABLE: &str = "DISCO_DEPLOY_PUBLIC";
 pub const BUILD_ARGS_VARIABLE: &str = "DISCO_DEPLOY_BUILD_ARGS";
 

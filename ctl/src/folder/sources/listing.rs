@@ -35,7 +35,7 @@ pub struct Listing {
     folder: PathBuf,
     /// In the order of the walk.
     entries: Vec<Entry>,
-    /// The folders with keys that the list does not leave out.
+    /// The folders with a cluster's keys that the ignore file does not exclude.
     pub(super) keys: Vec<PathBuf>,
 }
 
@@ -44,7 +44,8 @@ struct Entry {
     /// Inside the folder.
     path: OsString,
     mode: u32,
-    /// It differs after each change. 0: the file is too young for that.
+    /// A hash of the file's metadata, which differs after each change. It is 0 if the file has
+    /// changed so recently that another change might keep its timestamps.
     stamp: u64,
     /// What stands for the content. `None`: it cannot be read.
     content: Option<String>,
@@ -54,15 +55,16 @@ struct Entry {
 /// How a listing differs from an earlier one.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Difference {
-    /// These must go first, each with all in it.
+    /// The paths to remove, with their contents, before the changed files are unpacked.
     pub deleted: Vec<PathBuf>,
     pub changed: Vec<PathBuf>,
 }
 
-/// A Dockerfile may be edited during a command, and then name another part.
+/// A context's key, and the patterns for the part of it that is used. The key alone is not enough,
+/// because a Dockerfile may be edited during a command and then copy other files.
 type KeyAndPart = (PathBuf, Vec<String>);
 
-/// Walks through each folder once.
+/// Caches the listings of build contexts, so that a command walks each folder only once.
 #[derive(Default)]
 pub struct Listings {
     /// Where they are stored. `None`: nowhere.

@@ -26,7 +26,8 @@ use std::{
 /// The time for a login without a terminal, and with one.
 const SCRIPT_LOGIN_MAX: Duration = Duration::from_secs(120);
 const PERSON_LOGIN_MAX: Duration = Duration::from_secs(600);
-/// If a server has not presented its key after this time, it gets `PROBE_MAX` to accept a connection.
+/// If a server has not presented its key after this time, it gets `PROBE_MAX` to accept a
+/// connection.
 const PROBE_AFTER: Duration = Duration::from_secs(2);
 const PROBE_MAX: Duration = Duration::from_secs(3);
 const LOG_LINES_SHOWN: usize = 3;

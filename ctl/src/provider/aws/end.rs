@@ -17,8 +17,8 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(600);
 const GROUP_FREE_MAX: Duration = Duration::from_secs(120);
 /// How long to wait for a new resource to appear in AWS's listings.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(5);
-/// AWS may leave a new resource out of a list, so nothing counts as left only after this many looks
-/// in a row.
+/// AWS may leave a new resource out of a list, so the deletion is complete only after this many
+/// passes in a row have found nothing.
 const EMPTY_LISTINGS_REQUIRED: u32 = 3;
 
 /// Checks that the credentials and the endpoint are those of the cluster's account, by looking for

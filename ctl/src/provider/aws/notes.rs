@@ -83,8 +83,8 @@ pub struct AwsRecord {
     /// The addresses from which the nodes may be reached, as `address/bits`; if the list is empty,
     /// only the address of the machine that runs `disco` is allowed.
     pub allow: Vec<String>,
-    /// The ranges that `allow` had earlier, and whose rules may still exist. Earlier releases did not
-    /// mark their rules, so only this record shows that Disco may remove them.
+    /// The ranges that `allow` had earlier, and whose rules may still exist. Earlier releases did
+    /// not mark their rules, so only this record shows that Disco may remove them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub former_allow: Vec<String>,
     /// The absolute path of the private key that client.js gave to `set_key_pair`.
@@ -123,8 +123,8 @@ pub struct AwsRecord {
     /// to list them.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub had_disks: bool,
-    /// The buckets that the cluster has used with its role. `true`: this folder has begun to make
-    /// it, so it may change its settings.
+    /// The buckets that the cluster has used with its role. The value is true if this folder has
+    /// begun to create the bucket, and so may change its settings.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub buckets: BTreeMap<String, bool>,
     /// `disco destroy` has ended every machine and released every address. Any remaining resources

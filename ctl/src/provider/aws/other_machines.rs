@@ -30,7 +30,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// How long to wait for a leader if client.js asks for no change.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
-/// The leaders of earlier kinds would launch machines without the mode.
+/// The lowest feature level (`kinds_allowed`) that supports `cpu_credits`. An older leader would
+/// launch machines without that setting.
 const CPU_CREDITS_KIND: u32 = 11;
 
 /// Whether `args`, the arguments of `start_instance()` in client.js, ask for other machines than

@@ -205,8 +205,8 @@ async fn release(aws: &AwsProvider, id: &str) -> Result<(), Failure> {
     }
 }
 
-/// Launches a temporary machine, and mounts the disk there. Returns the machine, and the folder with
-/// the volume's files.
+/// Launches a temporary machine, and mounts the disk there. Returns the machine, and the folder
+/// with the volume's files.
 async fn mount(
     aws: &AwsProvider,
     record: &AwsRecord,

@@ -96,7 +96,8 @@ impl CloudRecord {
         Ok(record)
     }
 
-    /// These notes with the options of client.js, and the script as it is in the folder now.
+    /// Returns this record with the options of client.js, and with the script as it is in the
+    /// folder now. Stores nothing.
     pub fn with(self, context: &Context, options: &Options) -> Result<CloudRecord, Failure> {
         let given: ScriptOptions = options
             .of_provider()
