@@ -103,6 +103,8 @@ fn forecast(input: &PlanInput, lost: &[NodeId]) -> LossForecast {
         .iter()
         .filter_map(|service| outage(after.state, service, &specs, &outages, &reasons));
 
+    // The public host names that would keep pointing at the lost nodes, because the cluster could
+    // neither change their DNS records nor move its public IP address.
     let stuck_host_names = names_stuck_on_lost_nodes(input, keeps_majority);
     LossForecast {
         // If a whole zone is lost, its first node stands for the zone.

@@ -69,7 +69,9 @@ fn record_provider_report(
     let Some(report) = input.observed.found(instance.operation) else { return };
     let ListedInstance { id, address, state, problem, .. } = report;
 
-    // If there is no trace of the machine, record an abandoned launch as failed.
+    // The provider does not list the machine, and has never returned an id for it. Record the
+    // launch as failed if it is also abandoned: the cluster no longer wants the machine, and the
+    // launch is so old that the machine would be listed by now.
     let has_no_trace = report.unlisted && instance.id.is_none();
     let was_never_created = has_no_trace && is_launch_abandoned(input, instance);
     let state =
@@ -113,7 +115,8 @@ pub(super) fn may_repeat(input: &PlanInput, instance: &InstanceRecord) -> bool {
 /// Makes the provider call that brings `instance` closer to its desired state: launch, start, stop
 /// or terminate. Makes none if the same call is in progress or backing off.
 ///
-/// A machine that should run but has stopped is started again, not replaced.
+/// A machine that should run but has stopped is started again, not replaced. The start waits while
+/// the machine's cloud disks may still move to another machine (`disks::delays_start`).
 fn pursue_desired_state(
     input: &PlanInput,
     instance: &InstanceRecord,

@@ -488,6 +488,7 @@ fn end(input: &PlanInput, instance: &InstanceRecord, reason: EndReason) -> Decis
 /// only if it is identical.
 fn parameters(input: &PlanInput) -> BTreeMap<String, String> {
     let mut parameters = input.state.launch.clone();
+    // If the cluster has no launch parameters configured, add none here either.
     if parameters.is_empty() {
         return parameters;
     }

@@ -179,10 +179,12 @@ impl LeaderObservations {
             // The provider may abort a launch, by terminating the machine on its own.
             if let Some(abort) = &machine.aborted {
                 known.problem.clone_from(&abort.reason);
+                // An abort before the node has joined delays the next launches.
                 let never_joined = record.node_address.is_none();
                 if never_joined {
                     self.aborts.record(record.operation, abort.reason.clone(), listed_at);
                 }
+                // A launch in any other zone would have failed too, so do not blame this zone.
                 if abort.affects_all_zones {
                     self.failed_in_all_zones.insert(record.operation);
                 }

@@ -377,8 +377,8 @@ impl LeaderObservations {
         if changes_machine && !self.backoffs.contains_key(&key) {
             self.machines_changed_at = now;
         }
-        // Update the to-do lists. Their entries begin with the id of the machine's launch
-        // operation.
+        // Once a call terminates a machine, remove that machine from the list of those to
+        // terminate.
         match key {
             // A duplicate (`twin`) is a second machine that a repeated launch call has created.
             CallKey::TerminateDuplicate(operation) => {
@@ -607,16 +607,16 @@ impl LeaderObservations {
                 node,
                 step: DiskCleanupStep::Version | DiskCleanupStep::Backups,
             } => {
-                // The node counts its disk measurements. Remember the current count, so that
-                // nothing more is deleted until a later measurement shows that space is still
-                // short.
+                // Delete nothing more until the node has measured its free space again. The node
+                // numbers its measurements, so remember the number of the latest one.
                 let measurement_number =
                     disk_space::measurement_count_if_space_requested(self.conditions.of(*node))
                         .unwrap_or(0);
                 self.disk_cleanup.taken(*node, measurement_number);
             }
-            // A removed volume is deleted only after a waiting period. Wall clocks may be wrong, so
-            // leaders log the elapsed time in installments. The next installment starts at `now`.
+            // A removed volume stays in the trash for a while. Wall clocks may be wrong, so the
+            // leader measures that time itself, and logs `Waited` for every 30 minutes that pass.
+            // The next 30 minutes begin now.
             Command::Volume(VolumeChange::Waited(_)) => self.waited_until = now,
             _ => {}
         }

@@ -149,9 +149,8 @@ impl<'a> DataNotes<'a> {
             affected_paths = Some(paths);
         }
 
-        // The new image may no longer have a `VOLUME` of the old one. The returned text names these
-        // paths only if no files are lost outright. The loop below adds notes on unused volumes in
-        // either case.
+        // If no files are lost, return the `VOLUME` paths that only the old image has. The service
+        // may no longer see the data at those paths.
         let dropped = dropped_volumes(old, new);
         if affected_paths.is_none() && !dropped.is_empty() {
             affected_paths = Some(dropped.join(" and "));
@@ -333,9 +332,9 @@ impl<'a> DataNotes<'a> {
             }
         }
 
-        // The service is not deployed now, for example after `disco down`. It may now mount a
-        // volume that only other services have written. That volume is not empty, but it lacks this
-        // service's data too.
+        // A service that returns after `disco down` may mount a volume that only other services
+        // have written to. That volume is not empty, but it lacks this service's earlier data, so
+        // it counts as a new source too.
         if !self.state.services.contains_key(name) {
             let writable =
                 mounts(&self.declaration.services[name]).filter(|mount| !mount.read_only);
@@ -368,11 +367,13 @@ impl<'a> DataNotes<'a> {
                 // System paths of the node, such as sockets, hold no data of the service.
                 MountSource::Node(path) => !is_system(path),
                 MountSource::Nfs(_) => true,
+                // Uploaded project files (`Local`) persist only if they are stored in a volume.
                 MountSource::Volume(_) | MountSource::Local(_) => volume.is_some(),
             };
             if !is_persistent || old.read_only || old.tmpfs.is_some() {
                 continue;
             }
+            // `is_filled` is set once a volume has got its first content.
             let may_have_data = has_run || volume.is_some_and(|volume| volume.is_filled.is_some());
             if may_have_data && let Some(new) = mounts(spec).find(|new| new.path == old.path) {
                 pairs.push((old, new));
@@ -703,8 +704,9 @@ fn pair_by_name<'a>(
     mut new_sources: Vec<&'a str>,
     pairs: &mut Vec<(&'a str, &'a str)>,
 ) {
-    // An old source whose path is known had no match at that path, so its replacement would be at
-    // another path. A bind mount rarely replaces a named volume in that way.
+    // Suppose that the volume `data` was at `/var/lib/db`, and the service now has a bind mount at
+    // `/config`. That bind mount is probably unrelated. So ignore the new bind mounts if all old
+    // sources are named volumes whose paths are known, and thus did not match.
     let is_bind_mount = |source: &str| source.starts_with('/');
     let are_all_volumes_at_other_paths =
         old_sources.iter().all(|(old, path)| path.is_some() && !is_bind_mount(old));

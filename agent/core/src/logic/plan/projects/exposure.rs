@@ -39,6 +39,7 @@ pub(super) fn gained_access_notes(
 /// user can review it before applying `files`, the new version of the project.
 fn access_notes(project: &ProjectName, spec: &ServiceSpec, files: &ModuleSet) -> Vec<Note> {
     let mut notes = Vec::new();
+    // A service with `deploy` deploys another project from a Git repository.
     notes.extend(spec.deploy.as_deref().map(deploy_note));
     for privilege in spec.node_privileges() {
         notes.push(privilege_note(spec, privilege));
@@ -159,8 +160,8 @@ fn add_cross_project_notes(project: &ProjectName, spec: &ServiceSpec, notes: &mu
         auth_services.into_iter().map(display),
     ));
 
-    // A network may also be named without a project. It is this project's own if its name begins
-    // with the project's name and an underscore.
+    // Some networks have a global name, as in Docker, which `owns` does not recognize. For example,
+    // `blog_default` belongs to the project `blog`.
     let prefix = format!("{}_", project.name());
     let networks =
         spec.network_names().filter(|name| is_foreign(name) && !name.starts_with(&prefix));
@@ -348,8 +349,8 @@ fn add_removed_secrets<'a>(
     }
 }
 
-/// Warns of links that lead to no service. They are no error, because a hook or another project may
-/// add the service later.
+/// Warns of links that lead to no service. They are no error, because the service may be added
+/// later, by another project or by a function in cluster.js that the cluster calls.
 pub(crate) fn dead_links(
     state: &State,
     project: &ProjectName,
@@ -389,6 +390,7 @@ pub(crate) fn unprotected_ports(project: &ProjectName, declaration: &Declaration
     let warning = |(name, spec): (&String, &ServiceSpec)| {
         let protected = spec.protected_ports();
         let name = project.short_name(name);
+        // Skip the ports that are published only on a loopback address (`is_local`).
         let port = spec
             .ports
             .iter()
@@ -399,6 +401,8 @@ pub(crate) fn unprotected_ports(project: &ProjectName, declaration: &Declaration
                 "service `{name}` protects its route, but port {number} is open to everyone: \
                  remove that port's `public`"
             )),
+            // An unpublished port is safe in the service's own network namespace, or in that of
+            // another service. It is exposed only if the service uses the node's network.
             None if spec.has_own_network() || spec.network_owner().is_some() => None,
             None => Some(format!(
                 "service `{name}` protects its route, but it uses the node's network: close its \
@@ -447,9 +451,9 @@ fn why_node_is_ignored(state: &State, name: &str, spec: &ServiceSpec) -> Option<
         );
     };
 
-    // Blame a constraint that excludes the requested node. If there is none, blame a writable bind
-    // mount. Its files may be on another node, and `place.node` is honoured only if the requested
-    // node has all of the service's data.
+    // Blame a constraint that excludes the requested node. If there is none, blame a bind-mounted
+    // folder that the replicas have written to. The requested node then has some of those files,
+    // but so do other nodes, and `place.node` is honoured only if one node has them all.
     let excluding =
         constraints.iter().find(|constraint| !constraint.nodes.contains(requested_node));
     let written_folder =
@@ -531,7 +535,8 @@ pub(crate) fn rollback_warnings(
         .iter()
         .map(|name| format!("the secret `{name}` keeps the value from `disco secret set`"))
         .collect();
-    // Only a secret that came from a Compose file belongs to a stack.
+    // A version stores the secrets from its Compose files, but earlier releases did not store them.
+    // Warn of that only if the project has such secrets, for which `stack()` is `Some`.
     let has_compose_secrets =
         || state.secrets_of(project).any(|(_, secret)| secret.stack().is_some());
     if set.secrets.is_none() && has_compose_secrets() {

@@ -63,6 +63,9 @@ impl<'a> Update<'a> {
     /// Returns a warning if the update goes back to an earlier image, although a newer image may
     /// have changed the format of the service's data.
     fn rollback_warning(&self) -> Option<String> {
+        // `changed` lists the volumes that a newer image than that of `self.spec` may have written
+        // to. The update is a rollback only if the image of `self.spec` has run on its volumes
+        // before.
         let changed = self.state.changed_volumes(self.name, self.spec);
         if changed.is_empty() || !self.state.has_run_before(self.name, self.spec) {
             return None;
@@ -213,8 +216,8 @@ impl<'a> Update<'a> {
     /// `stops_first` says whether the update therefore stops the old task first.
     fn memory_warning(&self, stops_first: bool) -> String {
         let short = self.project.short_name(self.name);
-        // The text has no figures, because a second plan must match the one that the user
-        // confirmed.
+        // `disco apply` may plan again after the user has confirmed, for example after a build. The
+        // warning must then read the same, so it has no memory figures, which keep changing.
         let no_memory_text = "there is no memory for both (see `disco top`)";
         if !stops_first {
             format!(

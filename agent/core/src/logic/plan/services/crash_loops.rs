@@ -78,7 +78,8 @@ impl RunHistory {
             _ => self.running_since = None,
         }
 
-        // `required_uptime_ms` is set by a crash. It is 0 while the task has nothing to prove.
+        // After a crash soon after its start, the task must run for `required_uptime_ms` to count
+        // as stable. Without such a crash, that time is 0.
         let is_finished_or_paused = task.is_up() && self.running_since.is_none();
         if self.has_been_running_for(self.required_uptime_ms, now) || is_finished_or_paused {
             self.consecutive_exits = 0;

@@ -59,8 +59,9 @@ fn is_rerun_due(input: &PlanInput, service: &ServiceRecord) -> bool {
     is_due && !waits_for_data(state, service)
 }
 
-/// Returns whether to perform or cancel the restart that a volume failover has scheduled for
-/// `service`. The caller proposes the same log command in both cases.
+/// Returns whether it is time to perform or cancel the restart that a volume failover has scheduled
+/// for `service`. The caller then proposes `ServiceRerun`. Applying that command restarts the
+/// service, or cancels the restart if the service was stopped meanwhile, for example.
 ///
 /// Suppose that a database has failed over to older data. The app that uses it must restart, but
 /// only once the database is back.

@@ -193,11 +193,13 @@ fn add_missing_bucket_keys(state: &State, problems: &mut Vec<Problem>) {
             continue;
         };
         let key = SecretName::new(project.clone(), &bucket.key);
+        // A bucket needs no key if the nodes access it with their AWS role.
         if !bucket.uses_role()
             && !state.secrets.as_ref().is_some_and(|secrets| secrets.contains_key(&key))
         {
             problems.push(Problem::BucketKeyMissing {
                 bucket: bucket.path.clone(),
+                // This message tells the user how to set the secret.
                 why: key.missing(),
             });
         }
@@ -392,7 +394,8 @@ fn note_omitted_files(state: &State, notes: &mut Vec<String>) {
         "`find PATH -type b -o -type c` in the container lists them, and naming them in \
          `backup.skip` hides this note",
     );
-    // These volumes are outdated, because the original Docker volumes have newer data.
+    // During a migration from Docker, or after a return to it, Docker has a volume's current data.
+    // The cluster's copy is then outdated, and gets no backups.
     let newer_in_docker = state.volumes_outdated_by_docker();
     add_list_note(
         notes,

@@ -99,15 +99,16 @@ fn change(input: &PlanInput, disk_volume: DiskVolume) -> Option<DiskChange> {
     let is_node_removed_or_leaving =
         state.nodes.get(&node).is_none_or(|node| state.is_leaving(node));
 
-    // A volume that is not `is_named` is either deleted or still being imported. Release the disk
-    // of a deleted one, and leave an import alone.
+    // A volume has its name (`is_named`) only while services can use it: not after it was deleted,
+    // and not while its data is still being imported. Release the disk of a deleted volume, and
+    // leave an import alone.
     if !disk_volume.is_named {
         let is_deleted = !is_being_imported(state, disk_volume.volume.number);
         return if step.is_held() && is_deleted { Some(DiskChange::Leave) } else { None };
     }
 
-    // A silent node may still be writing. So a disk can leave only if it is still being created,
-    // the node can confirm that it has closed the disk, or the machine is off.
+    // A silent node may still be writing to the disk. So a move is safe only if the disk is still
+    // being created, the node can confirm that it has closed the disk, or the machine is off.
     let can_leave =
         step == DiskStep::Create || input.is_node_alive(node) || is_machine_off(state, node);
     let group = VolumeGroup::of(input, disk_volume.name);
@@ -128,8 +129,9 @@ fn change(input: &PlanInput, disk_volume: DiskVolume) -> Option<DiskChange> {
         }
     }
 
-    // A removed or leaving node always loses the disk. Any other node loses it only if that is
-    // safe and the group belongs elsewhere.
+    // A node that is removed from the cluster, or is about to be, must give up the disk even if it
+    // is silent. Any other node gives it up only if the move is safe and the group belongs
+    // elsewhere.
     match step {
         DiskStep::Free => group.best_node().ok().map(DiskChange::Assign),
         DiskStep::Close | DiskStep::Detach => None,
@@ -433,14 +435,16 @@ fn zones_with_disks(state: &State) -> BTreeSet<&str> {
 /// have started.
 fn machines_in<'a>(state: &'a State, zone: &'a str) -> impl Iterator<Item = &'a InstanceRecord> {
     state.machines().filter(move |machine| {
-        // `site` has the zone and the count of used-up device names, once the zone is known.
-        // Until then, use the zone that was requested when the machine was launched.
+        // `site` has the machine's zone, once that is known. Until then, use the zone that was
+        // requested when the machine was launched.
         let is_in_zone = machine
             .site
             .as_ref()
             .map(|site| &site.zone)
             .or(machine.parameters.get(parameter::ZONE))
             .is_some_and(|machine_zone| machine_zone == zone);
+        // Each attachment of a disk uses up one of the machine's device names for good, because
+        // reusing a name can get stuck in EC2.
         let has_free_device_name =
             machine.site.as_ref().is_none_or(|site| site.devices_used < DEVICES_MAX);
         is_in_zone
@@ -606,8 +610,8 @@ fn slow_step_problem(
         .disks
         .obstacle(disk_volume.volume.number, disk.generation)
         .map(str::to_owned);
-    // Measure with the cluster's replicated clock. The leader's own timers (`waited_ms`) can
-    // restart when the leader changes, which would hide the problem.
+    // Measure with the cluster's replicated clock. A timer kept by the leader would begin again
+    // when the leader changes, which would hide the problem.
     let took_ms = input.cluster_time_ms().saturating_sub(disk.since_ms);
     match disk.step {
         _ if took_ms < DISK_SLOW_MS => None,

@@ -271,8 +271,9 @@ fn is_worth_recording(state: &State, path: &str, copies: &BTreeMap<NodeId, Folde
         // `was_used` says whether tasks have mounted the copy.
         let has_status_changed = old.needed != new.needed || old.was_used != new.was_used;
 
-        // A new size does matter if another copy has the same one, as when two copies have both
-        // grown to 6 GB. If they differ later, the record shows which copy is outdated.
+        // A new size does matter if another copy has the same one. Suppose that two copies have
+        // both grown from 5 to 6 GB. If only one of them grows further, the other is outdated.
+        // Later rounds can tell that only if the record shows that the two were equal at 6 GB.
         let matches_another_copy = copies.values().filter(|it| it.size == new.size).count() > 1;
         let has_new_shared_size = matches_another_copy && old.size != new.size;
         is_first_measurement || has_status_changed || has_new_shared_size

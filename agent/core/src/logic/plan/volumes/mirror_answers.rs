@@ -74,8 +74,8 @@ struct Listening {
 impl NodeAnswers {
     /// Updates the timers and the history of a node from its new DRBD `status`.
     fn record_status(&mut self, status: &MirrorStatus, now: u64) {
-        // Restart the disconnection timer, unless the node is still writing without a link to its
-        // peer.
+        // `disconnected_since` is when the node began to write without a link to its peer. Keep
+        // that time while the node goes on doing so, and otherwise reset it.
         let is_linked = matches!(status.link, MirrorLink::Syncing | MirrorLink::Connected);
         let is_previous_answer_recent = now <= self.answered_at + SILENT_AFTER_MS;
         let is_still_writing_alone = !is_linked && status.may_write() && is_previous_answer_recent;

@@ -64,7 +64,8 @@ impl FileComparison {
         }
 
         // A mirror that is in sync is compared only on request. A mirror that is behind is always
-        // compared, because a resync is about to overwrite data that may be damaged on the writer.
+        // compared, because a resync is about to overwrite it. If the writer's file is damaged,
+        // that would destroy the only good copy.
         let is_requested = saved_progress.is_some();
         let is_in_sync = record.synced_attachment.is_some();
         if is_in_sync && !is_requested {

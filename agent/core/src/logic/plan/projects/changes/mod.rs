@@ -117,8 +117,9 @@ fn cluster_change(
     {
         texts[index].push_str(" (the containers of all projects restart at once)");
     }
-    // The option `builds` concerns building images on the cluster's nodes, so a change is shown
-    // with a warning. Only the cluster's first project can set it.
+    // The option `builds` governs building images on the cluster's nodes. A Dockerfile may be able
+    // to take control of such a node, so a change is shown with a warning. Only the cluster's first
+    // project can set the option.
     if project.is_first() && declaration.builds != state.script.builds {
         options.push("builds".into());
         texts.push(format!(
@@ -181,8 +182,8 @@ impl ServiceComparison<'_> {
             };
             match self.changed_service(name, &new_volumes, summary) {
                 Some(change) => changes.push(change),
-                // The service is unchanged. But some of its uploaded files may have been withheld
-                // from its volumes, so as not to overwrite what the service wrote. List those.
+                // The service is unchanged. But its node may have skipped some files of an earlier
+                // upload, because they would overwrite what a service wrote. List those files.
                 None => add_withheld_files(existing, changes),
             }
         }
@@ -273,12 +274,11 @@ impl ServiceComparison<'_> {
         let mut comparable = self.state.ignoring_default_hostname(name, new).into_owned();
         let Some(deployed_files) = self.deployed_files else { return comparable };
 
-        // The fields `written_*` record that the user wrote an option explicitly. Old releases did
-        // not store them, so their appearance alone is no change. The format version in
-        // `deployed_files` tells whether the release that deployed `old` knew each field.
+        // A field `written_*` is `Some` if the user wrote that option explicitly. Old releases did
+        // not store these fields. So if such a release deployed `deployed_files`, a field that is
+        // set only in `new` is no change.
         let update = &mut comparable.update;
-        // If the value of `rollback` itself differs, that is a real change, which must stay
-        // visible.
+        // Ignore `written_rollback` only if the user wrote the value that was in effect already.
         let has_same_rollback = update.written_rollback == Some(old.update.rollback);
         if !records_explicit_rollback(deployed_files) && has_same_rollback {
             update.written_rollback = None;
@@ -385,8 +385,8 @@ fn add_key_changes(
 /// Suppose that the user renames the service `db` to `postgres` in a Compose file. The apply starts
 /// `postgres`, but `db` keeps running as an orphan, and both write to the same volume.
 ///
-/// `left_out` has the short names of services that are still in the files, but that this apply
-/// skips.
+/// `left_out` has the short names of the services that the files declare, but that are not part of
+/// this apply. They are not orphans.
 pub(crate) fn shared_with_orphans(
     state: &State,
     project: &ProjectName,
@@ -395,8 +395,8 @@ pub(crate) fn shared_with_orphans(
 ) -> Vec<PlannedChange> {
     let short = |name: &str| project.short_name(name).into_owned();
 
-    // `declaration` also lists the deployed services that this apply does not touch. Such a service
-    // is an orphan if it is no longer in the files.
+    // The apply leaves two kinds of deployed services untouched: those in `left_out`, and orphans,
+    // which the files no longer declare. `declaration` lists both kinds.
     let (untouched, applied): (Vec<_>, Vec<_>) =
         declaration.services.iter().partition(|(name, _)| declaration.is_untouched(name));
     let mut changes = Vec::new();
@@ -530,6 +530,8 @@ fn earlier_data_note(state: &State, project: &ProjectName, new_volumes: &[&str])
     // Names that begin with a slash are bind mounts, which are skipped.
     let volumes = || new_volumes.iter().copied().filter(|name| !name.starts_with('/'));
     for name in volumes() {
+        // A service that still mounts a volume by its old name does not start, because it would get
+        // an empty volume. In the note, "it" is that service.
         if let Some(to) = state.renamed_to(name) {
             let (name, to) = (project.short_name(name), project.short_name(to));
             return Some(format!("it waits, because the volume `{name}` was renamed to `{to}`"));

@@ -119,8 +119,8 @@ pub(super) fn differences(existing: &ServiceRecord, new: &ServiceSpec) -> Differ
     if existing.manual_stop.is_some() {
         changes.push(("stopped".into(), "starts again".into()));
     }
-    // A failed update may have changed the data, so its rollback is postponed. By applying the same
-    // image again, the user decides to keep that image.
+    // Suppose that an update has failed, and was not rolled back because its image may have changed
+    // the data. If the user applies that image again, show that the service keeps it.
     if keeps_image_of_failed_update(existing, new) {
         changes.push(("image".into(), "keeps its new image".into()));
     }

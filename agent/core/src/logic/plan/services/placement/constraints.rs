@@ -18,8 +18,9 @@ impl<'a> FreeCapacity<'a> {
     fn constraints(&self, service: &str, spec: &ServiceSpec) -> Vec<PlacementConstraint> {
         let mut constraints = self.reported_constraints(service, spec);
 
-        // A `NewFolder` is a bind mount that the replicas will write to, but that has no files yet.
-        // All its writers must run on one node.
+        // A `NewFolder` is a bind mount that the replicas will write to, but have not written to
+        // yet. They see each other's files only if they run on the same node. So if this round of
+        // scheduling has already placed one of them, allow only its node.
         for folder in constraints.iter_mut().filter(|it| it.kind == ConstraintKind::NewFolder) {
             if let Some(node) = self.node_of_planned_writer(&folder.name) {
                 folder.nodes = vec![node];

@@ -135,6 +135,8 @@ impl<'a> FreeCapacity<'a> {
                 spec.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
             return Err(format!("no node has the labels {}", labels.join(", ")));
         }
+        // A service with `deploy` deploys a project from Git. It gets a certificate that lets it
+        // change that project, which a volunteer must never see.
         candidates.retain(|it| spec.deploy.is_none() || !is_volunteer(it.node));
         if candidates.is_empty() {
             return Err(
@@ -174,7 +176,8 @@ impl<'a> FreeCapacity<'a> {
         spec: &ServiceSpec,
         candidates: &mut Vec<&NodeCapacity>,
     ) -> Result<(), String> {
-        // `suits` tests the architecture, and repeats tests that the candidates have passed.
+        // `suits` also tests the labels, but an earlier filter has checked those. So only the
+        // architecture can remove a node here.
         candidates.retain(|it| self.state.suits(it.node, spec));
         if candidates.is_empty() {
             let images = spec.container.iter().map(|container| &container.image);
@@ -313,8 +316,9 @@ impl<'a> FreeCapacity<'a> {
 
         for port in fixed_ports(spec) {
             candidates.retain(|it| !it.is_port_taken(port, borrowable.get(&it.node.id)));
-            // In a local cluster, several nodes share one machine. A port that needs an explicit
-            // address is taken for all of them if one has bound it to such an address.
+            // In a local cluster, several nodes share one machine, and each binds ports to its own
+            // loopback address. But a port for which the user has given an address can be open only
+            // once on that machine. If it is taken there, remove all the machine's nodes.
             if self.is_taken_on_shared_machine(port, &borrowable) {
                 candidates.retain(|it| !it.shares_machine());
             }

@@ -43,8 +43,8 @@ impl<'a> FreeCapacity<'a> {
     }
 
     /// Returns the node on which a service must run because its volumes are there, or `None` if no
-    /// volume restricts it. Volumes that are still to be merged into the service's volumes count
-    /// too.
+    /// volume restricts it. If another volume's files have yet to be copied into one of the
+    /// service's volumes (a merge), that other volume must be on the same node.
     ///
     /// # Errors
     /// The volumes are on different nodes, or their node does not accept tasks.

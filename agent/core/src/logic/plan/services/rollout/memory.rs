@@ -106,6 +106,8 @@ impl<'a> ServicePlan<'a> {
             return false;
         }
 
+        // Respect a user's explicit choice of `start-first`. Earlier releases did not record that
+        // choice, so assume it for the projects that they deployed.
         if self.user_may_insist_on_start_first() {
             return false;
         }

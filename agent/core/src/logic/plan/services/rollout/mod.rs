@@ -335,9 +335,9 @@ fn completed_version_to_revive(
         return None;
     }
 
-    // An update is only a restart if the service has been ready with the same spec before. After
-    // a failed restart the old version is no better, so keep trying the new one. At this point, an
-    // update that is not waiting has failed.
+    // If the service has been ready with the same spec before, the update is merely a restart. The
+    // old version then has the same spec, and is no better. So use it only while the restart waits
+    // to begin. If the restart has failed, keep trying the new version.
     let is_restart = service.has_worked();
     let is_failed_restart = is_restart && !state.is_update_waiting(service);
     if is_failed_restart {
@@ -509,7 +509,8 @@ impl<'a> ServicePlan<'a> {
         }
 
         // While the newest version waits for a dependency, a backup or a database migration, new
-        // tasks can start only with an older version.
+        // tasks can start only with an older version. `target_version` is the version that new
+        // tasks get. It is still the newest one if no older version is usable.
         let has_no_fallback = self.target_version == service.version;
         let newest_version_must_wait = state.is_update_waiting(service);
         if newest_version_must_wait && has_no_fallback {

@@ -24,9 +24,9 @@ use disco_model::{
 };
 
 impl<'a> ServicePlan<'a> {
-    /// Checks whether the service's rollout has succeeded or failed. Skips the check if the
-    /// service is stopped, about to restart, or resuming from a hold. Also tells the user what a
-    /// starting service waits for.
+    /// Checks whether the service's rollout has succeeded or failed. Skips the check if the service
+    /// is stopped or about to restart, or if its tasks are only just resuming after a shortage of
+    /// nodes. Also tells the user what a starting service waits for.
     pub(super) fn check_progress(&mut self) {
         let state = self.input.state;
         let service = self.service;

@@ -182,8 +182,9 @@ impl<'a> ServicePlan<'a> {
                 return None;
             }
             if !self.place(capacity, ANY_NODE) {
-                // The replica may only be waiting for a stopping task to free its resources. Count
-                // those replacements as under way, so that the caller stops no further old task.
+                // The replica does not fit now, but it may fit once a stopping task has exited. So
+                // count one replica as under way for each stopping task. That keeps the caller from
+                // stopping further old tasks.
                 let tasks = self.input.state.tasks_of(&self.service.name);
                 let stopping = tasks
                     .filter(|task| !task.should_run && !task.last_report.state.ended())

@@ -561,8 +561,9 @@ fn order_if_due(
         _ => None,
     };
 
-    // `synced_attachment` is set only while the mirror is in sync. Otherwise its resync has to wait
-    // for the comparison, so request the checksums without pauses.
+    // A resync overwrites the mirror's file, so a mirror that is behind may have to wait for the
+    // comparison. Request the checksums without pauses in that case. `synced_attachment` is `None`
+    // while the mirror is behind.
     let is_mirror_behind = record.synced_attachment.is_none();
     let is_urgent = checksum_offset.is_some() && is_mirror_behind;
     // While a failed step waits for its retry, only poll the status.

@@ -122,8 +122,9 @@ pub(super) fn load_drbd_on_both_nodes(
         return Ok(false);
     }
 
-    // The services may have other volumes that are mirrored already, and that could fail over
-    // without these new ones. To avoid splitting the data, begin without waiting for a second node.
+    // The services may have other volumes that are mirrored already. Those could fail over and
+    // leave these volumes behind. Once mirroring has begun for these too, all of them can fail over
+    // only together. So begin now, without waiting for a second node.
     let already_mirrored_volumes = state.mirror_group_of(first.number);
     if !already_mirrored_volumes.is_empty() {
         return Ok(true);
