@@ -584,7 +584,8 @@ impl State {
             settings.trusted_proxies.clone_from(&proxies.0);
         }
         if let Some(seeds) = &change.seeds {
-            // `at` is the text of the option `seeds`. An empty text removes the setting.
+            // The option `seeds` says where to look for the managers: `at` is an address, a DNS
+            // name or a URL. An empty `at` removes the option.
             settings.seeds = Some(seeds.clone()).filter(|seeds| !seeds.at.is_empty());
         }
         settings.dns = change.dns.or(settings.dns);

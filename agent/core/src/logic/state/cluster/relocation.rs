@@ -360,8 +360,8 @@ fn adopt_repositories(volumes: &mut Volumes, newer: &Volumes) {
         let by_name = volumes.by_name.get_key_value(repository.volume_name());
         let Some((name, volume)) = by_number.or(by_name) else { continue };
 
-        // `volumes` describes the volume as it was before the import. So skip the repositories
-        // whose newest backup has the imported data.
+        // If a user has replaced this volume's data between the two states, the restore must
+        // use the old data. So copy only the repositories whose newest backup still holds it.
         let was_replaced = replaced_volumes.contains(&volume.number);
         let has_old_data = repository.replaced_volume == Some(volume.number);
         let has_imported_data = was_replaced && !has_old_data;
@@ -450,14 +450,15 @@ fn move_mounted_paths(
     let bind_mounts = &mut list.on_node;
     for (relative_path, absolute_path) in bind_mounts {
         let new_path = resolve(relative_path);
-        // If the folder has moved before, the versions have different old paths. The newest version
-        // comes last, so its path is the one that stays in this map.
+        // `previous_by_new` says where the data was last, which is the path in the newest version.
+        // That version comes last, and so overwrites the entries of older ones.
         moves.previous_by_new.insert(new_path.clone(), absolute_path.clone());
         // Subfolders with credentials are hidden from containers. Hide them at the new path too.
         for hidden in old_list.hidden.iter().filter(|hidden| contains(absolute_path, hidden)) {
             list.hidden.insert(hidden.replacen(&*absolute_path, &new_path, 1));
         }
         if *absolute_path != new_path {
+            // `new_by_old` lists the old paths of all versions, so that the caller can rename each.
             let old_path = std::mem::replace(absolute_path, new_path.clone());
             moves.new_by_old.insert(old_path, new_path);
         }

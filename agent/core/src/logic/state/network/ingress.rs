@@ -156,6 +156,8 @@ impl State {
 
         // The services and ports whose requests must wait until a new task listens.
         let mut paused_backends = BTreeSet::new();
+        // A project's revision changes with each update of its services. The count of a site's
+        // failed requests then starts afresh.
         let revisions = Revisions::new(self);
         for (service, record) in &self.services {
             // If the service logs its requests, the ingress needs its log settings and their

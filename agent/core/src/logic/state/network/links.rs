@@ -521,6 +521,7 @@ impl State {
             node: task.node,
             address: node_address,
             ports,
+            // Nodes report `listening` only for a task that has its own network namespace.
             own_network: has_reported_container_ports,
             routed: direct_address,
         })

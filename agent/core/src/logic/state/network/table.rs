@@ -209,8 +209,8 @@ impl State {
             ..NetworkService::default()
         };
         self.merge_links_and_aliases(&running_specs, &mut entry);
-        // List the addresses of all tasks. Clients of a stopping task are redirected only if a
-        // ready task exists.
+        // List the addresses of all tasks. If the service has a ready task, nodes send it the
+        // connections that clients still open to the address of a stopping task.
         let has_ready_tasks = !ready_tasks.is_empty();
         entry.task_addresses = self.task_addresses(name, &entry.backends, has_ready_tasks);
 

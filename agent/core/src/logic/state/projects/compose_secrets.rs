@@ -63,9 +63,9 @@ impl State {
             };
             // Both values are encrypted, and equal values encrypt to the same bytes.
             let has_same_value = stored.sealed == **secret.value;
-            // A value may contain a Compose variable like `${PASSWORD}`, which a user can override
-            // by hand. A secret's `composition` says where its variables occur. Do not roll back to
-            // a secret that does not record the overridden variable.
+            // Suppose that the value contains `${PASSWORD}`, and a user has set a new password by
+            // hand. Inserting that password needs the variable's position (`composition`), which
+            // old releases did not store. Skip such a secret, or the old password would return.
             if is_rollback && self.would_lose_override(project, stored, secret) {
                 changes.not_rolled_back.push(name.clone());
                 continue;

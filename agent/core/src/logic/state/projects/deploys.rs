@@ -253,8 +253,8 @@ impl State {
             _ => 1,
         };
         record.current_attempt = Some(DeployAttempt { index, commit, tries, first_event });
-        // Forget which commit was last finished with, and that a user may have deployed by hand
-        // since.
+        // `settled_commit` is the commit that needs no further attempt. There is none until this
+        // attempt ends. The attempt also supersedes any version that a user has applied by hand.
         record.settled_commit = None;
         record.has_manual_apply = false;
         if tries > TRIES_MAX {

@@ -137,9 +137,9 @@ impl State {
         declared: &Environment,
         production: Option<&ProjectName>,
     ) -> Vec<(ProjectName, BTreeSet<Claim>)> {
-        // Unless a project was explicitly deployed as a staging copy, it is recognized by its name,
-        // and by coming from the same git repository or Compose file as production. The new deploy
-        // may change that, so compare with both `declared` and the running production.
+        // A staging copy can be recognized by having services like those of production. The new
+        // deploy may rename services, so a project counts if it is a copy of either `declared` or
+        // the production that runs now.
         let running_production = self.environment(production.unwrap_or(&declared.project));
         let is_staging_copy = |other: &Environment| {
             self.is_staging_of(other, declared) || self.is_staging_of(other, &running_production)
@@ -277,8 +277,10 @@ impl State {
     /// shares with its production environment.
     pub(crate) fn sharing_notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
+        // A project with a name like `shop-test` is a staging copy if it has a production project.
         for staging in self.possible_stagings() {
             let Some(production) = self.production_of_project(staging) else { continue };
+            // Check both directions. `user` is the project whose services use a resource.
             for (user, other) in [(staging, &production), (&production, staging)] {
                 let other_claims = self.present_claims(other);
                 for claim in self.present_claims(user) {

@@ -60,9 +60,8 @@ impl State {
     fn service_matches_version(&self, name: &str, version: &ModuleSet) -> bool {
         let project = ProjectName::from_full_name(name);
         let spec = self.services.get(name).map(|service| service.spec());
-        // A partial deploy, like `disco up web`, leaves the other services alone, and saves their
-        // specs in `untouched`. `keeps_undeclared` says whether this service is one that it may
-        // leave alone. If so, compare with the saved spec.
+        // A partial deploy, like `disco up web`, skips the other services, and saves their specs in
+        // `untouched`. If it may have skipped this service, compare with the saved spec.
         if let Some(untouched) = &version.untouched {
             let could_be_skipped = version.scope().keeps_undeclared(&project.short_name(name));
             if could_be_skipped && spec == untouched.services.get(name) {

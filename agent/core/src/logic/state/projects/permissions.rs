@@ -270,7 +270,8 @@ impl State {
             }
             if let Some(permissions) = permissions {
                 for spec in self.running_specs(name) {
-                    // A service may stand for an address outside the cluster, like `10.0.0.9:5432`.
+                    // A service may stand for an address outside the cluster. Only a new address
+                    // can need a permission, so pass this one as the address that is deployed.
                     let external_address = spec.external.as_deref();
                     permissions.check_service(name, spec, external_address)?;
                 }

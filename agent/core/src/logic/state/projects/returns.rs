@@ -106,8 +106,8 @@ impl State {
             Some(previous) => {
                 previous.services == fingerprints && previous.rest == options_fingerprint
             }
-            // Without fingerprints, go by the changed services. A repeated deploy changes none in
-            // any case, so only a version's first deploy counts.
+            // There are no earlier fingerprints, so check that no service changes. That proves
+            // nothing if this version was deployed before: it may have made its changes then.
             None => changed.is_empty() && version.was_deployed.is_none(),
         };
         VersionEffect {
@@ -315,6 +315,8 @@ impl State {
         if !got_spec_from_update(script, version, service, fingerprint) {
             return false;
         }
+        // `effect` records which services `version` has changed. If it changed this one, the spec
+        // is not from an earlier version. The caller handles that case.
         let Some(effect) = &version.effect else { return false };
         let is_changed_by_version = effect.changed.contains_key(&service.name);
         if is_changed_by_version {

@@ -111,9 +111,9 @@ impl State {
             return;
         }
         let Some(configured_host) = self.deploy_public_name(project) else { return };
-        // Releases before `ENVIRONMENTS` applied the configured host only to git commits. A manual
-        // deploy that such a release has stored keeps its host names. `kind` is the cluster's
-        // feature level when the version was stored.
+        // Old Disco releases gave the configured host only to git commits, not to manual deploys.
+        // A manual deploy from such a release keeps its host names. `kind` numbers the release that
+        // stored the version, and `ENVIRONMENTS` is the first release with the new rule.
         let is_from_old_release = version.kind < Some(kinds::ENVIRONMENTS);
         let is_manual_deploy = version.commit.is_none();
         if is_from_old_release && is_manual_deploy {
@@ -337,7 +337,8 @@ impl State {
         volume: &str,
         environment_rules: &ClaimRules,
     ) -> Vec<&str> {
-        // Separate the volumes of this app's other environments, like `shop/data`, from the rest.
+        // Find the other projects' volumes named `data`, and split off those of this app's other
+        // environments, like `shop/data`. By default, an empty volume is substituted for those.
         let is_of_same_app = |name: &&str| environment_rules.substitutes_empty_volume(name);
         let (mut of_same_app, mut of_other_apps): (Vec<_>, Vec<_>) =
             self.volumes_with_same_docker_name(volume).into_iter().partition(is_of_same_app);
@@ -448,7 +449,8 @@ impl State {
         let candidates = self.external_volume_candidates(&own_name, environment_rules);
         let reason = match candidates.len() {
             0 => {
-                // Warn only if a volume of this name exists, but another environment holds it.
+                // Warn only if a volume of this name exists, and another environment of the app
+                // owns or uses it. `holder` finds that environment.
                 let other_volume = *self.volumes_with_same_docker_name(&own_name).first()?;
                 let other_environment =
                     environment_rules.holder(&Claim::Volume(other_volume.into()))?;
@@ -456,6 +458,7 @@ impl State {
                 let advice = environment_rules.how_to_share([other_volume]);
                 format!("{holder} keeps its volume separate; {advice}")
             }
+            // The project gets the only match, so its volume does not start empty.
             1 => return None,
             _ => format!("it could be {}", candidates.join(" or ")),
         };

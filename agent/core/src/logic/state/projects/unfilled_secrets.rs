@@ -47,8 +47,8 @@ impl State {
         let Some(deployed) = self.script_of(project).and_then(|script| script.deployed()) else {
             return Ok(());
         };
-        // Files that were stored before the bug was fixed still produce `[object Object]`, so no
-        // password changes.
+        // A script runs by the rules of the Disco release that stored it, which `kind` numbers.
+        // Before the release `PLAIN_VALUES`, these rules include the bug, so no password changes.
         let was_stored_after_fix = version.kind >= Some(kinds::PLAIN_VALUES);
         if !was_stored_after_fix {
             return Ok(());
@@ -62,9 +62,9 @@ impl State {
             let Some((option, unfilled_line)) = unfilled_option(service.spec()) else { continue };
             let may_get_real_secret = match declaration.services.get(&service.name) {
                 Some(new_spec) => may_fill_in_secret(new_spec, &option),
-                // The service is not declared, but a callback in the script may create it at run
-                // time. Guess from the script's text: if it mentions secrets and does not contain
-                // `unfilled_line` literally, the line probably came from a secret.
+                // A callback in the script may create this service later, so its new spec is
+                // unknown. Assume that it gets a secret if the script contains the word `secret`,
+                // and does not spell out `unfilled_line` itself.
                 None => may_mean_secret(version, unfilled_line),
             };
             if may_get_real_secret {

@@ -112,6 +112,7 @@ impl State {
             sources,
             variables,
             evaluation,
+            // This only serves `check_version`, to detect an outdated plan.
             base: _,
         } = version;
         ModuleSet {

@@ -36,8 +36,9 @@ fn passes_all_files(task: &TaskRecord, service: &ServiceRecord, is_restart: bool
         let has_files = task.has_run() || task.inherits_files_from.is_some();
         return is_marked || (task.should_run && has_files);
     }
-    // The new version comes from a change, not from a restart. An earlier decision to hand over
-    // stands, unless this version forces fresh containers, as a changed secret does.
+    // The new version comes from a changed spec or secret. A task that is already marked stays
+    // marked, unless the change needs fresh containers, as a new secret does. Despite its name,
+    // `restart_version` is set by such changes too.
     let forces_fresh_containers = service.restart_version == Some(service.version);
     is_marked && !forces_fresh_containers
 }

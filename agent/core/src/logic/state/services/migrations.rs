@@ -134,6 +134,8 @@ impl State {
     pub(super) fn note_migration(&mut self, job: &str, report: &TaskReport) {
         let has_succeeded =
             report.state == TaskState::Exited && report.exit == Some(ProcessExit::Code(0));
+        // If a failover restores a backup from before this time, the migration must run again. The
+        // time is stored only once the whole cluster runs a release that knows this rule.
         let finished_ms = self.allows(kinds::STACK_FAILOVER).then_some(self.stamp_ms);
 
         if let Some(service) =
@@ -141,8 +143,10 @@ impl State {
             && service.migration == Some(Migration::Running)
             && has_succeeded
         {
+            // `unmigrated` lists the specs that were still waiting for a successful migration.
             (service.migration, service.unmigrated) = (None, None);
             service.finished_ms = finished_ms;
+            // If a failover had asked to repeat the migration, that is done now.
             service.rerun = None;
         }
     }

@@ -353,8 +353,9 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Adds `elapsed_ms`, as measured by a leader, to the time that each trashed volume and each
-    /// repository of a removed volume has waited for its deletion.
+    /// Adds `elapsed_ms` to the time that each trashed volume, and each repository of a removed
+    /// volume, has waited for its deletion. The leader measures `elapsed_ms` with its monotonic
+    /// clock, so that a jump of the wall clock cannot delete data early.
     pub(super) fn add_time_waited_for_deletion(&mut self, elapsed_ms: u64) -> CommandOutcome {
         let orphaned: Vec<u64> = self.orphaned_repositories().map(|(number, _)| number).collect();
         let Some(volumes) = &mut self.volumes else { return CommandOutcome::Done };

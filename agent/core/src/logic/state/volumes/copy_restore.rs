@@ -168,7 +168,7 @@ impl State {
     /// meanwhile.
     pub(super) fn replace_by_backup(&mut self, number: u64) -> CommandOutcome {
         // Do nothing if the restore has been cancelled or completed meanwhile. `source` describes
-        // the backup. A volume that is being filled can leave the trash only with its `restore_id`.
+        // the backup, and `restore_id` identifies this restore.
         let Ok(TrashedVolume { name, import: restore_id, restore_source: Some(source), .. }) =
             self.trashed_volume(number).cloned()
         else {
@@ -196,7 +196,7 @@ impl State {
         {
             volumes.trashed.entry(current_number).and_modify(|old| old.never_expires = true);
             // Hand the old volume's repositories to the new volume, so that the restored data has a
-            // backup from the start. They are kept at least until the new volume has a newer one.
+            // backup from the start.
             volumes
                 .repositories
                 .values_mut()
@@ -280,16 +280,15 @@ impl State {
         tried: &SourceBackup,
         tried_ms: u64,
     ) -> Option<(u64, BackupRef)> {
-        // If the attempt asked restic for the snapshot `latest` instead of an ID, it may have read
-        // a newer snapshot that the cluster never recorded. The backup from `tried_ms` is then
-        // untried.
+        // The failed attempt may have asked restic for its latest snapshot instead of a given ID.
+        // That snapshot can be newer than the backup from `tried_ms`, so try that backup too.
         let is_untried =
             |at_ms: u64| at_ms < tried_ms || (at_ms == tried_ms && tried.snapshot == LATEST);
 
-        // No user supervises a failover, so it must not undo a user's earlier import or restore. It
-        // may use only the backups made since the lost volume was created, or the one from which
-        // that volume was restored. Only a failover lists volumes to restore `together`.
+        // `together` lists the volumes of a failover, and is empty if a user began the restore.
         let is_failover = !tried.together.is_empty();
+        // A failover must not bring back data that a user has replaced. So it may use only the
+        // backups made since the lost volume was created, or the one from which it was restored.
         let lost_volume = if is_failover { self.volume(name) } else { None };
         let is_of_current_data = |at_ms: u64| match lost_volume {
             Some(volume) => at_ms >= volume.created_ms || Some(at_ms) == volume.restored_ms,

@@ -100,8 +100,7 @@ impl State {
             files.packed = deployed.and_then(|deployed| deployed.packed);
             return;
         }
-        // `set_first_archive` records from which archive an old release has filled the volume, if
-        // that is known. The node needs it to tell which files the service has changed since.
+        // If the mount is not deployed yet, no earlier archive is known, and none can be reused.
         let Some(deployed) = deployed else {
             set_first_archive(files, None);
             return;
@@ -110,13 +109,15 @@ impl State {
         // The fingerprint ignores modification times, which change the archive at each checkout.
         let has_same_content =
             files.fingerprint.is_some() && files.fingerprint == deployed.fingerprint;
-        // The user's computer may lack the folder, whose files are then only in the volume. That is
-        // no change either. The exception: if a node has not yet applied all of the last upload,
-        // leaving out the folder cancels that upload.
+        // A folder that is missing on the user's computer is no change either: its files stay in
+        // the volume. But a node may have refused the last archive, because it would overwrite the
+        // service's files. Deploying without the folder is then the way to drop that archive.
         let is_only_in_volume = has_volume && files.packed.is_none();
         if has_same_content || (is_only_in_volume && !self.can_cancel_upload(project, files)) {
             reuse_archive(files, deployed);
         }
+        // If an earlier release has filled the volume, remember from which archive. The node
+        // compares the volume with it, to find the files that the service has changed.
         set_first_archive(files, Some(deployed));
     }
 
@@ -352,9 +353,9 @@ impl State {
     }
 
     /// Checks that the volumes of the service `name` are all on one node, and assigns new volumes
-    /// to that node where necessary. Only two cases are handled here:
+    /// to that node where necessary. Does nothing unless one of these two cases applies:
     ///
-    /// - It mounts a project path like `./data`, which is stored in a volume.
+    /// - The service mounts a project path like `./data`, which is stored in a volume.
     /// - An update adds a volume at a path where the old container has stored files. These are
     ///   copied into the volume, so it must be created on that container's node.
     ///
@@ -603,13 +604,13 @@ fn counts_as_restart_upload(
     let deployed = service.and_then(|service| same_mount_in(service.spec(), files));
     let is_deployed_marked = deployed.is_some_and(is_from_restart);
 
-    // The archive (`packed`) is unchanged. A mark stays through another restart, and if the same
-    // version is merely evaluated again. Anything else, such as a new `disco apply`, removes it.
+    // The same archive (`packed`) is deployed already. Keep its mark if the user only restarts
+    // again, or if the cluster only reruns the script.
     if deployed.is_some_and(|deployed| deployed.packed == files.packed) {
         return is_deployed_marked && (origin.is_restart || origin.is_already_applied);
     }
-    // An automatic rollback keeps the mark if it returns to an upload whose deletions the user has
-    // never confirmed. Any other rollback restores the old files exactly.
+    // A rollback normally restores the old files exactly, and so removes the mark. The exception is
+    // an automatic rollback to an upload of `disco restart` that no `disco apply` has confirmed.
     if origin.is_rollback {
         return is_deployed_marked && rolls_back_to_unconfirmed_upload(files, service, origin);
     }

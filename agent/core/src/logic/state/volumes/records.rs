@@ -184,8 +184,8 @@ impl State {
         let mut descriptions = Vec::new();
         let mut total_bytes = 0;
         for text in current.chain(replaced) {
-            // Add one more entry after the text has become too long. The caller cuts the list to
-            // length.
+            // Go one entry past the limit, so that the caller can tell one long entry from several.
+            // The caller cuts the text to length.
             let was_already_too_long = total_bytes > EVENT_TEXT_BYTES_MAX;
             total_bytes += text.len();
             descriptions.push(text);

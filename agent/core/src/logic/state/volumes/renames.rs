@@ -69,8 +69,8 @@ impl State {
         volumes.remove(name);
         volumes.insert(to.clone(), record);
 
-        // Backups belong to a name, so the volume also gets those that were already filed under
-        // `to`.
+        // An earlier volume named `to` may have left backups. Attach those to this volume too.
+        // `None` says that this volume was not restored from one of them.
         self.attach_backups_to_volume(&to, None);
         self.stop_users_of(name);
         self.event("volume.renamed", &to, &format!("it was {name}"));
@@ -96,10 +96,9 @@ impl State {
                 // `owner` holds the name of the repository's volume, and `volume` its number.
                 repository.owner = Some(new_name.to_owned());
             } else if repository.volume == number {
-                // The repository is attached to this volume, but was displaced by an earlier
-                // rename: it holds the backups of the deleted volume that had the name before. So
-                // it does not follow. Attach it to that deleted volume again, whose number is in
-                // `replaced_volume`.
+                // In the example, `db` is now renamed once more, and this repository holds the
+                // backups of the deleted `db`. They stay under the name `db`, which is free again.
+                // So give them back to the deleted volume, whose number is in `replaced_volume`.
                 let deleted_volume = repository.replaced_volume.take();
                 repository.volume = deleted_volume.unwrap_or_default();
                 repository.is_displaced = None;

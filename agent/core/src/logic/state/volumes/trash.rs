@@ -422,9 +422,7 @@ impl State {
             Ok(volume) => volume,
             Err(refused) => return refused,
         };
-        // Check whether the retention time is over. `deleted_ms` gives the time at which it ends,
-        // or `None` for never. The stored flag `is_expired`, set below, is what triggers the
-        // deletion.
+        // `deleted_ms` is the time from which the data may be deleted, or `None` for never.
         let has_expired =
             || volume.deleted_ms().is_some_and(|expiry_ms| self.stamp_ms >= expiry_ms);
         if !early && !has_expired() {
@@ -436,6 +434,7 @@ impl State {
         if let Some(volume) =
             self.volumes.as_mut().and_then(|volumes| volumes.trashed.get_mut(&number))
         {
+            // This flag makes the leader order the deletion.
             volume.is_expired = true;
         }
 

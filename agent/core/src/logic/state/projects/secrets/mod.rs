@@ -112,9 +112,9 @@ impl State {
             let begins_override = self.would_override(&key);
             if begins_override {
                 new_overrides.insert(name.clone());
-                // A rollback ends an override by restoring the secret's previous value. Make sure
-                // that there is one, even for a new secret. This must happen before
-                // `override_set_ms` is set below.
+                // If the override breaks a service, a rollback ends it by restoring
+                // `record.previous`. A new secret has no previous record, so save a copy now, while
+                // it does not override anything yet.
                 self.make_override_reversible(&key, &mut record);
             }
             // Only a secret with `override_set_ms` overrides variables. Set it even if no Compose
@@ -160,6 +160,8 @@ impl State {
         if self.allows(kinds::VERSIONS) {
             record.set_by = Some(SecretOrigin::User);
         }
+        // Save the old value, so that it can be restored if tasks fail with the new one. The
+        // cluster's internal secrets are never restored.
         if self.is_reversible_user_secret(key) {
             record.previous = self.value_for_rollback(&key.project, &key.name);
         }

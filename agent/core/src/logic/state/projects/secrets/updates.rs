@@ -191,7 +191,8 @@ impl State {
             .services_of(project)
             .map(|service| ServiceBeforeChange::new(service, owner))
             .collect();
-        // This also restarts the services that are configured to restart with an affected one.
+        // This also restarts the services that name an affected one in `restart.with`. The last
+        // argument allows that even while they are initializing a new volume.
         self.replace_tasks_using_secrets(project, changed, InitializingDependents::Restart);
 
         // Automatic rollbacks are off until the whole cluster runs a release that has them.

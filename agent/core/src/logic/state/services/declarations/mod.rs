@@ -439,9 +439,10 @@ impl State {
         let is_cron_job = new_spec.schedule.is_some();
         let retries_failed_tasks = self.allows(kinds::CONDITIONS) && !is_cron_job;
 
-        // Two differences need no restart. One is a default host name that has changed through
-        // scaling. The other is a lease (a time limit on running while cut off from the cluster)
-        // that was added for a volume mirror which has not begun yet.
+        // Two differences need no restart:
+        // - Scaling has changed the default host name.
+        // - A user has asked to mirror a volume, which adds a lease (a time-limited permission to
+        //   run) to the spec. The tasks restart anyway once mirroring begins.
         let comparison = SpecComparison {
             new_spec,
             with_old_hostname: self.ignoring_default_hostname(name, new_spec),
@@ -584,17 +585,17 @@ fn clear_rollback_records(service: &mut ServiceRecord, cause: VersionCause) {
         return;
     }
 
-    // The spec stays, and the tasks only restart. If the previous update has ended, a failed
-    // restart must not undo the deploy behind it, so clear `origin`. Keep the backups unless that
-    // update has succeeded.
+    // The spec stays, and the tasks only restart. If the last update has ended, clear `origin`, so
+    // that a failure of this restart rolls back no deploy. Keep the backups unless that update has
+    // succeeded.
     match service.rollout {
         Rollout::Done => {
             service.origin = None;
             service.update_backups = None;
         }
         Rollout::Stopped(_) => service.origin = None,
-        // The update is still running, so a failure must still undo its deploy: keep `origin`. But
-        // if the update is an automatic rollback, the restart does not count as part of it.
+        // The update is still running, so keep `origin`: a failure must still undo the deploy.
+        // `AutomaticRollback` names nothing to undo. It only labels the update, so clear it.
         Rollout::InProgress => {
             if service.origin == Some(UpdateOrigin::AutomaticRollback) {
                 service.origin = None;

@@ -37,9 +37,8 @@ impl State {
         if !has_outdated_task {
             return;
         }
-        // The dependents keep their specs, so for them this is a plain restart. Only `Failover` is
-        // passed on: the dependents restart their own dependents in turn, and a failover must not
-        // rerun the run-to-completion jobs among those.
+        // The dependents keep their specs, so for them this is a plain restart. They then restart
+        // their own dependents. A failover must not rerun any job in that chain, so pass it on.
         let dependent_cause = match cause {
             VersionCause::Failover => VersionCause::Failover,
             _ => VersionCause::Restart,

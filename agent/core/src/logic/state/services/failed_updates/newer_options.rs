@@ -29,14 +29,12 @@ impl State {
         // named after one of its features, which need not be the option that is cleared here.
         let predates = |release: u32| deploy_release < Some(release);
 
-        // The first two options are also cleared while the cluster itself does not support them
-        // yet.
+        // `shares_data` and `written_rollback` need a recent deploy, and also an upgraded cluster.
         let is_from_oldest_release = deploy_release.is_none();
         if is_from_oldest_release || !self.allows(kinds::FAILED_UPDATES) {
-            // An explicit `order: "start-first"` for a service with volumes, whose old and new
-            // tasks then share the data.
+            // Forget that the user wrote `order: "start-first"` for a service with volumes.
             spec.update.shares_data = None;
-            // This records an explicit option `rollback`.
+            // Forget that the user wrote the option `rollback`.
             spec.update.written_rollback = None;
         }
         if predates(kinds::DECLARED_SIGTERM) {
@@ -46,15 +44,14 @@ impl State {
             container.clear_options_added_after(deploy_release.unwrap_or(0));
         }
         if predates(kinds::MEASURED_MEMORY) {
-            // This records an explicit `order: "start-first"` for a stateless service.
+            // Forget that the user wrote `order: "start-first"` for a service without volumes.
             spec.update.written_start_first = None;
         }
         // Earlier releases ignored Compose's placement constraint `node.hostname`.
         if predates(kinds::TIES) && spec.is_from_compose() {
             clear_node_hostname_constraint(spec);
         }
-        // `shares_data` records `start-first` for a service with volumes, and `written_start_first`
-        // for one without. Keep only the field that fits this service.
+        // Of the two fields for `start-first` above, keep only the one that fits this service.
         clear_inapplicable_start_first(spec);
     }
 }

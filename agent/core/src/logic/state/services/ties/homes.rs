@@ -94,9 +94,9 @@ impl State {
             return None;
         }
 
-        // A service with data prefers a node that already has data of its stack: the services
-        // connected to it by a network or a dependency. Otherwise the stack would stop if either of
-        // two nodes fails. Any other service considers only its own mounts.
+        // A stack is a group of services that networks or dependencies connect. Keep its data on
+        // one node, because with data on two, the loss of either would stop it. A service without
+        // data looks only at its own mounts.
         let has_data = self.keeps_data_on_node(spec);
         let related_specs = if has_data { self.stack_of(service) } else { vec![spec] };
         let mut volumes = related_specs.iter().flat_map(|spec| volumes_and_written_folders(spec));

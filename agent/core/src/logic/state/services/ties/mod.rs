@@ -190,8 +190,8 @@ impl State {
             return Vec::new();
         }
 
-        // A service without a home gets only preferences. So does one from an older release, so
-        // that the upgrade does not take away its failover.
+        // A service normally has one home. Without any, it gets only preferences. So does a service
+        // from an older release (`has_firm_ties` is false), so that it can still fail over.
         let homes = self.homes(service, spec);
         let is_required = self.has_firm_ties(service) && !homes.is_empty();
         let mut ties = Vec::new();
@@ -214,8 +214,8 @@ impl State {
             ties.push(PlacementConstraint { kind, name: name.into(), nodes, is_required });
         }
 
-        // Keep a service at home during updates that gain nothing from another node, such as those
-        // that stop the old task first.
+        // An update may put the new task on another node, so that both tasks can run at once. Some
+        // services prefer their home anyway, such as those whose old task must stop first.
         if has_one_task && prefers_home_during_update(spec) {
             ties.push(PlacementConstraint {
                 kind: ConstraintKind::Home,

@@ -210,9 +210,8 @@ impl State {
     /// `group_position` is a pair: the number of the group's first volume, and this volume's index
     /// in the group.
     ///
-    /// A schedule that runs more often than hourly passes the time of its run as `round_ms`. That
-    /// allows the backup to be "thinned out": deleted early, so that only one per hour or day
-    /// remains.
+    /// If a schedule runs more often than hourly, most of its backups are deleted early ("thinned
+    /// out"). Only such a schedule passes `round_ms`, the time of its run.
     pub(super) fn mark_backup_due(
         &mut self,
         name: &str,
@@ -239,7 +238,7 @@ impl State {
         });
 
         // Cancel pending backups into the volume's other repositories, because their nodes may be
-        // lost or full. Those that have no backup yet are deleted.
+        // lost or full. Delete any of these repositories that is still empty.
         for (_, other) in volumes.repositories.iter_mut().filter(|(other_number, other)| {
             other.volume == volume.number && **other_number != number
         }) {

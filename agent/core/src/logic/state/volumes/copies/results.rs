@@ -301,10 +301,11 @@ fn record_failed_read(repository: &mut Repository, at_ms: u64) {
 }
 
 /// Records progress in verifying a repository. Its data is read back in slices, on a timetable that
-/// covers everything once per `verify_period_ms`. All slices up to the time `until_ms` have been
-/// read.
+/// covers everything once per `verify_period_ms`. Every slice that the timetable had scheduled by
+/// `until_ms` has now been read.
 ///
-/// So with a period of a week and no failure, all backups older than a week count as verified.
+/// The backups up to the time `verified_ms` count as verified. With a period of a week and no
+/// failed read, that time advances to one week before `until_ms`.
 fn record_read_slice(repository: &mut Repository, until_ms: u64, verify_period_ms: u64) {
     repository.read_until_ms = Some(until_ms);
     let period_start_ms = until_ms.saturating_sub(verify_period_ms);

@@ -239,10 +239,10 @@ impl State {
     /// Removes the volume's standbys from the state, so that the caller can set up a new one.
     /// Returns the one that a failover could still use, if any, and deletes the others.
     ///
-    /// A volume has two standbys during a move, but never two usable ones: the old one is dropped
-    /// as soon as the new one becomes usable.
+    /// While a standby moves to another node, the volume has both an old and a new one. At most one
+    /// is usable, because the old one is dropped as soon as the new one is ready.
     fn take_usable_standby(&mut self, volume: u64) -> Option<StandbyVolume> {
-        // Releases before `STACK_FAILOVER` keep no old standby while a new one is prepared.
+        // Older releases always delete the old standby. Do the same until the cluster is upgraded.
         let may_keep = self.allows(kinds::STACK_FAILOVER);
         let mut usable = None;
         for standby in self.take_standbys(volume) {

@@ -9,8 +9,8 @@ use disco_model::{
 
 impl State {
     /// Checks that a project's new configuration, `declaration`, does not resize a volume whose
-    /// data has yet to be compared with its mirror. A bug in release 88f832cc may have damaged
-    /// either copy, and resizing would overwrite the mirror's.
+    /// data has yet to be compared with its mirror. A bug in an old release may have damaged the
+    /// volume. Resizing discards the mirror, which may then be the only intact copy.
     ///
     /// The check runs before the change is written to the Raft log. If it ran when the entry is
     /// applied, managers with an earlier release would accept what newer ones refuse, and their
@@ -55,7 +55,8 @@ impl State {
     }
 
     /// Checks that the node's disk can hold `bytes` more, beside the declared sizes of its volumes
-    /// and mirrors. `is_included_in_bytes` keeps a volume from being counted twice.
+    /// and mirrors. `is_included_in_bytes` gets the name of such a volume, and returns true if
+    /// `bytes` already includes its size.
     ///
     /// # Errors
     /// Returns a message that says how much space is missing.

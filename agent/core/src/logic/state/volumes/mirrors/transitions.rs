@@ -59,7 +59,8 @@ impl State {
             }
             // To get in sync (`InStep`), the mirror must have a node.
             MirrorChange::InStep(_) => record.mirror.is_some(),
-            // Only an unfinished comparison of the two copies can make progress.
+            // The two copies are sometimes compared, to find damage. `Compared` reports the
+            // progress, so a comparison must be under way.
             MirrorChange::Compared(_) => record.comparison.is_some(),
             // `Loaded` says that DRBD's kernel module has become available. A mirror that had to be
             // postponed without it can then start.
