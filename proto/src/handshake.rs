@@ -108,8 +108,6 @@ pub(crate) async fn finish_handshake(
             Ok(stream)
         }
         Err((error, socket)) => {
-            // Closing with unread data would reset the connection, and the client could miss the
-            // TLS alert that says why it was refused.
             drain(socket.inner).await;
             Err(error)
         }

@@ -91,7 +91,8 @@ impl Listener {
 }
 
 /// Accepts connections until the future is dropped. Open connections run on `spawner`, and outlive
-/// the future. Besides limits, `limits` holds the server's connections to the rest of the node.
+/// the future. `limits` also has the functions through which the server asks the rest of the
+/// node, for example who a caller is.
 ///
 /// # Errors
 /// The listening socket itself is broken.

@@ -3,7 +3,7 @@
 //! A *kind* is a generation of commands. Everything that one release adds, whether a new command or
 //! a new field of an old command, gets the same new kind, and that release raises `KINDS_KNOWN`. A
 //! command may enter the log only once the replicated limit (`State::kinds_allowed`) permits its
-//! kind. `tests/commands` records the bytes and the kind of every command.
+//! kind. `agent/core/tests/rules/commands` records the bytes and the kind of every command.
 
 use super::{
     base::{

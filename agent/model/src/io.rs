@@ -494,8 +494,8 @@ pub enum Effect {
         id: u64,
         backup: Box<(RepositoryAccess, PlainBackup)>,
     },
-    /// Provider calls; each is answered by one `ProviderResult { id }`. They are never emitted for
-    /// replayed entries.
+    /// Call the provider; answered by one `ProviderAnswered { id }`. This effect is never emitted
+    /// for replayed log entries.
     CallProvider {
         id: u64,
         call: ProviderCall,
@@ -503,7 +503,7 @@ pub enum Effect {
         script: Option<super::projects::secret::SecretValue>,
     },
     /// Tell the node with this id and address to open or close a disk; answered by one
-    /// `ProviderResult { id }`.
+    /// `ProviderAnswered { id }`.
     OrderDisk {
         id: u64,
         to: (NodeId, String),
@@ -515,7 +515,7 @@ pub enum Effect {
         to: (NodeId, String),
         order: Box<MirrorOrder>,
     },
-    /// One step towards a certificate; answered by one `CertificateResult { id }`.
+    /// One step towards a certificate; answered by one `Certified { id }`.
     Certify {
         id: u64,
         call: CertificateCall,
@@ -590,7 +590,7 @@ pub enum Effect {
         level: LogLevel,
         text: String,
     },
-    /// Exit the process for the reason in `why`. If `failed` is set, the exit code is 2.
+    /// Exit the process for this `reason`. If `failed` is set, the exit code is 2.
     Stop {
         failed: bool,
         reason: String,

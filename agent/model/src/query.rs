@@ -346,7 +346,7 @@ pub enum Answer {
     ProjectFingerprints(Option<Vec<u64>>),
     /// Queues are full; nothing was changed. Try again.
     Busy,
-    /// There is no leader or no quorum now; `why` names the missing members, as far as they are
+    /// There is no leader or no quorum now; `reason` names the missing members, as far as they are
     /// known.
     /// For a write, the outcome may be unknown; retrying with the same request id is safe.
     Unavailable {

@@ -7,7 +7,8 @@
 //! is already in that state succeeds. With `script`, the cloud may be unable to detect a repeated
 //! launch. It then creates a second machine, which the leader terminates.
 //!
-//! `tests/providers` checks each provider. [`Capabilities`] says what a provider cannot do at all.
+//! `agent/tests/node/providers` checks each provider. [`Capabilities`] says what a provider cannot
+//! do at all.
 
 #![warn(unreachable_pub)]
 

@@ -98,8 +98,8 @@ fn parse(text: &str) -> Result<Vec<String>, String> {
         .lines()
         .map(|line| line.split('#').next().unwrap_or_default().trim())
         .filter(|line| !line.is_empty());
+    // Put brackets around a bare IPv6 address, so that a port can be appended.
     let lines =
-        // Put brackets around a bare IPv6 address, so that a port can be appended.
         lines.map(|line| line.parse::<Ipv6Addr>().map_or(line.to_owned(), |ip| format!("[{ip}]")));
     lines
         .map(|line| {

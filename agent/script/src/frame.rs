@@ -97,7 +97,7 @@ pub(crate) struct Response {
 pub(crate) enum ToChild {
     /// The first frame: the modules, and the limits that the child itself enforces. If `rehearsal`
     /// is set, the child refuses the script's calls of `run` and `fetch`. For `confined` and
-    /// `converts_values`, see `ScriptOptions`.
+    /// `converts_values`, see `confined` and `legacy_value_conversion` of `ScriptOptions`.
     Start {
         modules: Modules,
         home: Option<ProjectContext>,

@@ -1,9 +1,9 @@
 //! Decides which connections of a port are closed (evicted) when there are too many. Does no I/O.
 //!
 //! A connection passes through *stages*, from its first byte to `Known`, where the client is
-//! authenticated. Each stage has limited slots. Connections are counted in *groups* (or parties):
-//! by client once that is known, and by source network before. The largest group loses first, so
-//! that a flood cannot push out the others.
+//! authenticated. Each stage has limited slots. Connections are counted in *groups*: by client once
+//! that is known, and by source network before. The largest group loses first, so that a flood
+//! cannot push out the others.
 
 use std::{
     cmp::Reverse,
@@ -40,7 +40,7 @@ pub(crate) enum ConnectionStage {
     Known,
 }
 
-/// Connections of one party are counted together.
+/// Connections of one group are counted together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ConnectionGroup {
     /// All callers from one source, except the callers that the service has identified.
@@ -90,16 +90,16 @@ struct Connection<T> {
     close_signal: T,
 }
 
-/// How well a connection is protected from eviction. The party with the highest load loses a
-/// connection first. Within that party, unprotected connections are closed first.
+/// How well a connection is protected from eviction. The group with the highest load loses a
+/// connection first. Within that group, unprotected connections are closed first.
 /// `connection_to_evict` defines the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Protection {
     None,
-    /// A new connection may evict this connection only if both belong to the same party, or if the
-    /// load of the newcomer's party is lower by at least 2.
+    /// A new connection may evict this connection only if both belong to the same group, or if the
+    /// load of the newcomer's group is lower by at least 2.
     New,
-    /// A new connection may evict this connection only if the load of the newcomer's party is lower
+    /// A new connection may evict this connection only if the load of the newcomer's group is lower
     /// by at least 2.
     Busy,
 }
@@ -354,7 +354,7 @@ impl<T> Table<T> {
         loads
     }
 
-    /// Returns how much is subtracted from a party's load. Only remembered sources have a credit.
+    /// Returns how much is subtracted from a group's load. Only remembered sources have a credit.
     fn credit(&self, party: ConnectionGroup) -> i32 {
         match party {
             ConnectionGroup::Source(source) if self.remembered_sources.contains(&source) => {

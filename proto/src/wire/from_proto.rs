@@ -164,7 +164,7 @@ pub fn write(
             })
         }
 
-        // Images, builds and scheduled runs.
+        // Images, builds and `disco run`.
         Wire::ImageSet(set) => {
             let digest = set
                 .digest
@@ -413,8 +413,8 @@ pub fn old_process(old: &v1::OldProcess) -> Option<OldProcess> {
     )
 }
 
-/// Decodes a list of replicated records from the format that nodes exchange. Empty input decodes to
-/// an empty list.
+/// Decodes a field that holds a value in the model's own encoding (`codec`). An empty field decodes
+/// to the type's default, such as an empty list or `None`.
 ///
 /// # Errors
 /// `invalid`, naming the field.

@@ -10,7 +10,7 @@ use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// What the switch must do from now on. The switch closes connections to and from addresses that
-/// have no seat in the order.
+/// belong to no task in the order.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SwitchOrder {
     #[n(0)]

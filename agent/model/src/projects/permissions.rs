@@ -185,8 +185,9 @@ impl Permissions {
 /// Returns whether a node can reach `address`, but an ordinary container cannot. A restricted
 /// project must not make the node connect to such an address on its behalf.
 ///
-/// These addresses are the node's loopback, the containers of all projects (169.254.0.0/16), and
-/// the cloud's metadata service, which hands out the machine's credentials.
+/// These are the node's loopback and link-local addresses, and those of the cloud's metadata
+/// service, which hands out the machine's credentials. The addresses of containers are not among
+/// them.
 pub fn is_node_only_address(address: IpAddr) -> bool {
     match address.to_canonical() {
         // Linux takes 0.0.0.0 for its loopback address.

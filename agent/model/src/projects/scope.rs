@@ -197,7 +197,7 @@ impl VersionScope {
 
     /// Returns whether a deployed service that is missing from the new declaration stays as it is,
     /// rather than being removed. It stays if the apply is limited to certain services and does not
-    /// remove this one, or if `stay` lists it.
+    /// remove this one, or if `kept_if_undeclared` lists it.
     pub fn keeps_undeclared(&self, service: &str) -> bool {
         !self.only.is_empty() && !self.removed.contains(service)
             || self.kept_if_undeclared.contains(service)

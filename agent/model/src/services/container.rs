@@ -79,9 +79,9 @@ pub struct ContainerSpec {
     /// the node's disk, because they may be secrets.
     #[n(17)]
     pub files: BTreeMap<String, TextOrSecret>,
-    /// The duration of the task's lease, which is the shortest `on_loss.restore` among the
-    /// container's volumes; see [`crate::volumes::lease`]. It is part of the spec, so the state
-    /// knows it for each task.
+    /// The duration of the task's lease (see [`crate::volumes::lease`]). It is the shortest lease
+    /// that `place.at_most_one`, or `on_loss` or `mirrors` of one of the container's volumes,
+    /// needs. It is part of the spec, so the state knows it for each task.
     #[n(22)]
     pub lease_ms: Option<u64>,
     /// Further options. `None`: all of them have their defaults.

@@ -500,7 +500,7 @@ pub enum LinkRequest {
     /// Create the switch, unless it exists, and keep it while this connection is open. The answer
     /// is [`LinkAnswer::Switch`], or `Done` on a node that may not create namespaces. Then any
     /// number of `SwitchOrder`s follow, each answered with `Done` or `Refused`. The program of a
-    /// task with an address starts once an order has named the task's seat.
+    /// task with an address starts once an order has named that address.
     #[n(9)]
     Switch {
         /// See `NetworkTable::node_address`.

@@ -34,8 +34,9 @@ pub struct PortSpec {
     /// `DISCO_PORT_<declared>`.
     #[n(0)]
     pub port: u16,
-    /// A fixed port on the node. An update of a service with such a port stops the old replica
-    /// before it starts the new replica.
+    /// A fixed port on the node. Two replicas with such a port cannot share a node. So an update
+    /// either starts the new replica on another node, or stops the old replica first (see
+    /// `ServiceSpec::may_start_first`).
     #[n(1)]
     pub public: Option<u16>,
     #[n(2)]

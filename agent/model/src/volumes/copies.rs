@@ -1,8 +1,8 @@
 //! Backups of volumes. On a node or in a bucket, the backups of one volume are stored in a folder
 //! that is a `restic` repository.
 //!
-//! The names of the types call a backup a *copy*. The *keeper* is the node or bucket that stores a
-//! repository, and the *holder* is the node that has the volume.
+//! The *keeper* is the node or bucket that stores a repository, and the *holder* is the node that
+//! has the volume. In the names of modules and limits, "copy" means a backup.
 
 use super::backup_options::{BackupDestination, Bucket, VolumeBackupOptions};
 pub use super::copy_record::{BackupDetails, BackupRecord, BackupRef, restore_command};
@@ -424,7 +424,7 @@ pub struct VolumeMove {
     /// How many of `volumes` have completed the current step.
     #[n(4)]
     pub done: u32,
-    /// How many times this step has failed for the next part.
+    /// How many times this step has failed for the next volume.
     #[n(5)]
     pub failures: u32,
 }

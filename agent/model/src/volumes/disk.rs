@@ -4,7 +4,7 @@
 //! A disk passes through the steps of [`DiskStep`]. Each step has one call, either to the provider
 //! or to the disk's node, and every leader may repeat that call. A call may also arrive late, so
 //! each call names the situation for which it was made: the provider checks the [`DiskAttachment`],
-//! and the node checks the turn.
+//! and the node checks `DiskRecord::generation`.
 
 use crate::base::ids::NodeId;
 use alloc::{string::String, vec::Vec};
@@ -39,7 +39,7 @@ pub struct DiskRecord {
     pub attachment: DiskAttachment,
     #[n(4)]
     pub step: DiskStep,
-    /// Increases with each step. An answer or an order of an earlier turn has no effect.
+    /// Increases with each step. An answer or an order of an earlier generation has no effect.
     #[n(5)]
     pub generation: u64,
     /// When the step began.
@@ -202,7 +202,7 @@ pub struct DiskOrder {
     /// The provider's id of the disk.
     #[n(2)]
     pub id: String,
-    /// The node refuses the order if it has already received one with a later turn.
+    /// The node refuses the order if it has already received one of a later generation.
     #[n(3)]
     pub generation: u64,
     /// `true`: the step `Open`. `false`: the step `Close`.

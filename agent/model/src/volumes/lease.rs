@@ -1,6 +1,6 @@
-//! Leases for the volume options `on_loss` and `mirrors`. A lease is a time-limited permission from
-//! the leader to run a task. If a task's volumes may continue on another node, the task runs only while
-//! its node has a lease.
+//! Leases for the options `on_loss`, `mirrors` and `place.at_most_one`. A lease is a time-limited
+//! permission from the leader to run a task. If a task's volumes may continue on another node, or
+//! the task must never run twice, it runs only while its node has a lease.
 //!
 //! The node measures the lease from the moment at which it sent its request. The leader measures it
 //! from a later moment: the last time it heard from the node. The lease therefore expires on the

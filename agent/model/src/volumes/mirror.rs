@@ -3,8 +3,8 @@
 //!
 //! The nodes decide nothing. The leader asks both nodes for their [`MirrorStatus`] every second. It
 //! answers with a [`MirrorStep`] for one node, or with a [`MirrorChange`] in the log. Steps and
-//! changes may arrive late, so each names the turn that the leader saw, and a step also names the
-//! status.
+//! changes may arrive late, so each names the `MirrorRecord::generation` that the leader saw, and
+//! a step also names the status.
 
 use crate::{
     base::{codec, ids::NodeId, secret::SecretValue},
@@ -40,8 +40,8 @@ pub struct MirrorRecord {
     pub bytes: u64,
     #[n(4)]
     pub mirror: Option<NodeId>,
-    /// The turn at which the two nodes became a pair. DRBD's earlier record of the differences
-    /// between two disks is not valid for this pair.
+    /// The `generation` at which the two nodes became a pair. DRBD's earlier record of the
+    /// differences between two disks is not valid for this pair.
     #[n(5)]
     pub pairing: u64,
     /// Set while the mirror is in sync, which means that it has every acknowledged write. The value
@@ -207,8 +207,8 @@ pub struct MirrorPeer {
     pub node: NodeId,
     #[n(1)]
     pub address: String,
-    /// DRBD's shared secret. Each turn has its own secret, so only nodes that know the same turn
-    /// connect.
+    /// DRBD's shared secret. Each generation has its own secret, so only nodes that know the same
+    /// generation connect.
     #[n(2)]
     pub secret: String,
 }
@@ -255,7 +255,7 @@ pub enum MirrorStep {
 
 impl MirrorOrder {
     /// Whether this order is still up to date, so that a node may take its step. `turn` is the
-    /// highest turn that the node has seen.
+    /// highest generation that the node has seen.
     pub fn is_current(&self, turn: u64, status: &MirrorStatus) -> bool {
         self.generation >= turn && self.stamp == status.stamp
     }

@@ -377,7 +377,7 @@ pub enum VolumeChange {
     Disk {
         #[n(0)]
         number: u64,
-        /// The change is refused if this is no longer the disk's turn.
+        /// The change is refused if this is no longer the disk's `DiskRecord::generation`.
         #[n(1)]
         generation: u64,
         #[n(2)]
@@ -479,7 +479,8 @@ pub enum VolumeChange {
     /// Changes the mirrors of all these volumes, or of none.
     #[n(47)]
     Mirror {
-        /// The number of each volume, and the turn for which the change is meant.
+        /// The number of each volume, and the `MirrorRecord::generation` for which the change is
+        /// meant.
         #[n(0)]
         parts: Vec<(u64, u64)>,
         #[n(1)]

@@ -53,8 +53,8 @@ pub fn user_data(cluster: ClusterId, request: &LaunchRequest) -> Result<String, 
 /// configuration, and `identify` is shell code that sets the variables `address`, `instance` and
 /// `zone`.
 ///
-/// Fails if the request has no valid join token, seeds (addresses of existing nodes) or program
-/// digests, or if the script is larger than EC2 accepts.
+/// Fails if the request has no valid join token or seeds (addresses of existing nodes), if a
+/// program's digest is malformed, or if the script is larger than EC2 accepts.
 pub(crate) fn of_any_cloud(
     cluster: ClusterId,
     request: &LaunchRequest,

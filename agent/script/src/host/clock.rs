@@ -28,9 +28,9 @@ pub(super) struct TimeLimits {
     pub cpu_total: Duration,
     /// How much wall time may pass from start to end. `None`: no limit.
     pub wall_time: Option<Duration>,
-    /// Whether time in which the script waits for the host counts towards `whole`. In cluster.js it
-    /// does, because a node answers within a bounded time. In client.js it does not, because the
-    /// host may be waiting for the user to answer a question.
+    /// Whether time in which the script waits for the host counts towards `wall_time`. In
+    /// cluster.js it does, because a node answers within a bounded time. In client.js it does not,
+    /// because the host may be waiting for the user to answer a question.
     pub counts_waiting_for_host: bool,
 }
 

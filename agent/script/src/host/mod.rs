@@ -282,7 +282,7 @@ impl ScriptHost {
         match target {
             CallTarget::Hook(name) if name == "init" => Some(limits.init),
             CallTarget::Configure => Some(limits.configure),
-            // Such a script may wait for a long time, for example for machines to boot.
+            // client.js may wait for a long time, for example for machines to boot.
             _ if mode == ScriptMode::Client => None,
             _ => Some(limits.hook),
         }

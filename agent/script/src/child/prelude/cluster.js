@@ -55,7 +55,7 @@
       }
     }
     set_addresses(name, addresses) {
-      // The place of `seeds` has a port or a scheme, and a public name has neither.
+      // A colon marks the address or URL of `seeds`: a public name has no port or scheme.
       return this.#set_dns("set_addresses", dns.functions.publish && String(name).includes(":") ? "publish" : "addresses", name, addresses);
     }
     set_text(name, texts) {

@@ -9,7 +9,7 @@
   /** Warns once, with the caller's line. */
   const warn = (text) => native.warn(text, new Error());
 
-  /** These members of Node's stay undefined, but warn: the interpreter's own error, if there is one, names nothing. */
+  /** Makes members that Node has and Disco lacks warn when they are read, because the engine's own error would not name them. */
   function lacks(object, owner, names, way) {
     for (const name of names) {
       let own;

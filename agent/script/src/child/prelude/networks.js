@@ -16,7 +16,7 @@
             }
   }
 
-  /** If a service finds one name both in its own stack and in another one, a link gives it that of its own. */
+  /** If a host name exists both in a service's stack and in another stack, adds a link so that its own stack wins. */
   function prefer_own_stacks() {
     const [members, bearers] = [[], new Map()];
     for (const stack of recorded.stacks.values())

@@ -31,7 +31,7 @@
       if (others !== undefined) throw new Error(`\`${others}\` is a cluster option: only the first project can set it, not project \`${native.project}\``);
       return Object.freeze(options);
     }
-    // People start the nodes of an image, so no provider does.
+    // A cluster.js with `seeds` needs no provider: users start its nodes from an image.
     const needsProvider = has("provider") || !has("seeds") || native.mode() === "client";
     if (needsProvider && !(o.provider instanceof LocalProvider || o.provider instanceof HostsProvider || o.provider instanceof AwsProvider || o.provider instanceof ScriptProvider)) throw new TypeError(`\`provider\` of the cluster must be a provider, like \`await LocalProvider.init({ name: "…" })\`, not ${show(o.provider)}`);
     if (needsProvider) options.provider = { kind: o.provider.kind, name: o.provider.name };

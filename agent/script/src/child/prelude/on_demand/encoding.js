@@ -44,7 +44,7 @@
     return 0;
   }
 
-  /** The bytes 0x80 to 0x9F. All others are their own code. */
+  /** The characters for the bytes 0x80 to 0x9F. Any other byte equals its code point. */
   const WINDOWS_1252 = "€\x81‚ƒ„…†‡ˆ‰Š‹Œ\x8DŽ\x8F\x90‘’“”•–—˜™š›œ\x9DžŸ";
   const from_windows_1252 = (bytes) => from_units(bytes).replace(/[\x80-\x9F]/g, (sign) => WINDOWS_1252[sign.charCodeAt(0) - 0x80]);
 

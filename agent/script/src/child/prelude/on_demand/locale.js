@@ -2,7 +2,7 @@
 "use strict";
 
 (function ({ lacks, need, warn }) {
-  /** Returns the wanted one of the locales that are `present`. Warns of another, and of options that are not `known`. */
+  /** Returns the requested locale if it is `present`, or else warns and returns en-US. Also warns of options that are not `known`. */
   function choose(what, locales, present, options, known) {
     const wanted = [locales].flat()[0] ?? "default";
     const found = present.find((name) => [name, name.slice(0, 2), "default"].includes(wanted));

@@ -84,7 +84,7 @@
     return new URL(`file://${encodeURI(absolute).replace(/[?#]/g, encodeURIComponent)}`);
   }
 
-  /** Each other module is a file. */
+  /** Any other module NAME is in node_NAME.js. */
   const MODULES = {
     "assert/strict": () => need("node_assert").strict,
     buffer: () => ({ ...need("buffer"), ...globals("Blob", "File", "atob", "btoa") }),
