@@ -40,8 +40,11 @@ use std::{
 /// The name of the journal file, which records the steps that created the cluster. A folder has
 /// this file only if it created the cluster's machines or took them over.
 pub const JOURNAL: &str = "journal.jsonl";
-/// Size limit for the files of `.disco/`, except for the journal.
+/// Size limit for the small text files of `.disco/`, such as keys and certificates.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
+/// Size limit for the JSON files of `.disco/`. Some of them grow with the project: the history of
+/// uploads takes about 2 KB for each mounted path.
+const JSON_BYTES_MAX: u64 = 64 * 1024 * 1024;
 pub const CLUSTER: &str = "cluster.json";
 pub const LOCK: &str = "lock";
 pub const DRILL: &str = "drill";
@@ -561,7 +564,7 @@ impl Context {
     /// # Errors
     /// The file exists and cannot be read, or is damaged.
     pub fn json<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Failure> {
-        let Some(text) = read_small(&self.file(name))? else { return Ok(None) };
+        let Some(text) = read_text(&self.file(name), JSON_BYTES_MAX)? else { return Ok(None) };
         serde_json::from_str(&text).map(Some).map_err(|e| self.damaged(name, e.to_string()))
     }
 
@@ -605,10 +608,15 @@ fn pretty(value: &impl Serialize) -> Vec<u8> {
 /// # Errors
 /// The file cannot be read, is not UTF-8, or has more than 64 KiB.
 pub fn read_small(path: &Path) -> Result<Option<String>, Failure> {
+    read_text(path, FILE_BYTES_MAX)
+}
+
+/// Like [`read_small`], for a file of at most `bytes_max` bytes.
+fn read_text(path: &Path, bytes_max: u64) -> Result<Option<String>, Failure> {
     let read_failure = |e: &dyn std::error::Error| {
         Failure::error(format!("cannot read {}", path.display())).caused_by(e)
     };
-    match read_whole(path, FILE_BYTES_MAX) {
+    match read_whole(path, bytes_max) {
         Ok(bytes) => String::from_utf8(bytes).map(Some).map_err(|e| read_failure(&e)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(read_failure(&e)),
@@ -626,6 +634,16 @@ mod tests {
                 .unwrap();
         context.create_state_folder().unwrap();
         context
+    }
+
+    #[test]
+    fn a_json_file_is_read_back_although_it_is_larger_than_a_small_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let context = context(folder.path());
+        let fingerprints = vec!["f".repeat(64); 16 * 100];
+        context.write_secret_json("uploads.shop", &fingerprints).unwrap();
+        assert!(read_small(&context.file("uploads.shop")).is_err());
+        assert_eq!(context.json("uploads.shop").unwrap(), Some(fingerprints));
     }
 
     #[test]
