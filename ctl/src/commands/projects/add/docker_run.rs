@@ -38,7 +38,8 @@ enum Form {
 }
 use Form::*;
 
-/// The names of each flag, and its field. A `.` leads into a map.
+/// For each flag of `docker run`: its spellings, separated by spaces, the Compose field that it
+/// sets, and how its value is converted. A field like `healthcheck.test` is nested.
 const FLAGS: &[(&str, &str, Form)] = &[
     ("--add-host", "extra_hosts", List),
     ("--cap-add", "cap_add", List),
@@ -241,11 +242,14 @@ fn as_compose(
     Ok((name, document))
 }
 
+/// Builds a Compose service from the flags of one `docker run` command.
 struct Line<'a> {
+    /// The project folder, in which the Compose file is written.
     folder: &'a Path,
+    /// The working directory, from which the command's relative paths are resolved.
     here: &'a Path,
     service: Value,
-    /// The file's networks and volumes.
+    /// The Compose file's top-level `networks` and `volumes`.
     top: Value,
 }
 
@@ -322,6 +326,8 @@ impl Line<'_> {
         Ok(())
     }
 
+    /// Returns the service's field at a `path` like `healthcheck.test`, and creates it if
+    /// necessary.
     fn field(&mut self, path: &str) -> &mut Value {
         path.split('.').fold(&mut self.service, |map, name| &mut map[name])
     }
@@ -446,6 +452,7 @@ fn gpu_request(value: &str) -> Option<Value> {
     Some(request)
 }
 
+/// Returns the Compose field for a flag of `docker run`, and how to convert its value.
 fn find(flag: &str) -> Result<(&'static str, Form), Failure> {
     let found = FLAGS.iter().find(|(names, ..)| names.split(' ').any(|name| name == flag));
     found.map(|(_, field, form)| (*field, *form)).ok_or_else(|| {

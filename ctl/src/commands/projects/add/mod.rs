@@ -325,7 +325,8 @@ fn check_security_options_are_supported(stack: &Stack, file: &str) -> Result<(),
         .hint(modules::DO_WITHOUT))
 }
 
-/// The name under which a cluster.js with this text can import the stack.
+/// Returns the JavaScript identifier under which a cluster.js can import the stack named `stack`.
+/// It gets the prefix `stack_` if it would be invalid, or already occurs in the script's `text`.
 pub(super) fn identifier(stack: &str, text: &str) -> String {
     let name = stack.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
     if name.starts_with(|c: char| c.is_ascii_digit()) || text.contains(&name) || !is_free(&name) {
@@ -335,6 +336,8 @@ pub(super) fn identifier(stack: &str, text: &str) -> String {
     }
 }
 
+/// Returns whether `name` is neither a reserved word of JavaScript nor a name that Disco's scripts
+/// use.
 fn is_free(name: &str) -> bool {
     const OF_DISCO: &str =
         "cluster init configure project console run fetch every secret delay hosts";

@@ -113,7 +113,8 @@ async fn send_as_step(
     Ok(log_index.is_some())
 }
 
-/// Sends the images and files that cluster.js takes from this folder, but not cluster.js itself.
+/// Uploads the images and files that cluster.js takes from this folder, without deploying a new
+/// version. `disco restore` uses this to supply the images that a backup lacks.
 pub async fn send_local(folder: &mut Folder) -> Result<(), Failure> {
     let session = &mut session_of(folder)?;
     let draft = session.draft().await?;
@@ -123,6 +124,7 @@ pub async fn send_local(folder: &mut Folder) -> Result<(), Failure> {
     planner.files.send(&mut session.client, session.out, &planner.project).await
 }
 
+/// Returns a session with the folder's cluster. The session takes over the folder's client.
 fn session_of(folder: &mut Folder) -> Result<ClusterSession, Failure> {
     let client = folder.take_client()?;
     Ok(ClusterSession { out: folder.out, context: folder.context.clone(), client })

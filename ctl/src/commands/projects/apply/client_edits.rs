@@ -39,7 +39,8 @@ impl<'a> ClientEdits<'a> {
         Some(ClientEdits { context, provider: backend, options })
     }
 
-    /// Compares `allow` with the firewall. A failure is only a warning.
+    /// Compares the option `allow` in client.js, which says who may access the machines, with the
+    /// provider's firewall. If that fails, prints a warning and returns no changes.
     fn firewall_changes(&self, out: Out) -> AccessChanges {
         self.provider.access_changes(self.context, &self.options).unwrap_or_else(|failure| {
             out.say(format!("warning: {}", failure.in_one_line()));
@@ -47,7 +48,8 @@ impl<'a> ClientEdits<'a> {
         })
     }
 
-    /// Warns of an edit of `allow`, for a command that does not carry it out.
+    /// Warns if the option `allow` in client.js differs from the firewall. This is for `disco
+    /// apply` and `disco up`, which do not carry out such an edit.
     pub fn warn_of_access(&self, out: Out) {
         for line in self.firewall_changes(out).lines() {
             out.say(format!(

@@ -1,8 +1,9 @@
 //! Asks before `disco apply` replaces files that a service has written. `--yes` does not answer
 //! this question.
 //!
-//! Only the node can compare the files, which it does when a task starts. So it starts the task
-//! without the changes, and reports them.
+//! Only the node can compare the uploaded files with the service's, which it does when a task
+//! starts. If they conflict, it starts the task without the upload, and lists the withheld files in
+//! the service's status.
 
 use super::settle::{Sent, stale};
 use crate::{

@@ -52,7 +52,8 @@ pub(super) fn before_storing(
     queries
 }
 
-/// The reads with which a folder records that it has stored a version.
+/// Returns the queries that a deploy makes after it has stored a version, to update the records of
+/// stacks that came from Docker and to mark the version as seen by this folder.
 pub(super) fn after_storing(project: &ProjectName) -> Vec<read_request::Query> {
     vec![
         query(project, Query::KvList(taken_over::first_page())),
@@ -60,7 +61,8 @@ pub(super) fn after_storing(project: &ProjectName) -> Vec<read_request::Query> {
     ]
 }
 
-/// The status, and the project's variables, records of moves from Docker, and history.
+/// Returns the queries that planning needs: the cluster's status, and the project's Compose
+/// variables, records of stacks that came from Docker, and version history.
 pub(super) fn project_state(project: &ProjectName) -> Vec<read_request::Query> {
     vec![
         read_request::Query::Status(v1::StatusQuery {}),

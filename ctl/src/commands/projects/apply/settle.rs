@@ -60,17 +60,18 @@ pub async fn retry_while_stale<T>(
     }
 }
 
-/// A plan to which the caller has agreed. Only this type can store a version, and no other module
-/// can create or change a value of it.
+/// A plan that is confirmed, or needs no confirmation. Only this type can store a version, and no
+/// other module can create or change a value of it.
 pub struct Settled {
     planner: Planner,
     plan: Plan,
 }
 
-/// A settled plan after it was sent.
+/// A confirmed plan that has been carried out. Its rollout may still be under way.
 pub struct Sent {
     settled: Settled,
-    /// The log index of the write, or `None` if no version was stored.
+    /// The Raft log index of the write that has stored the version, or `None` if the plan needs no
+    /// version, as for `disco run`.
     pub index: Option<u64>,
     /// This deploy comes from git, and replaces the version of a commit whose deploy did not
     /// complete.
@@ -333,6 +334,8 @@ impl Settled {
     async fn upload_and_store(mut self, session: &mut ClusterSession) -> Result<Sent, Failure> {
         let Settled { planner, plan } = &mut self;
         let deployed = script_of(&planner.before, &planner.project);
+        // If this deploy may only repeat the deployed version, the reads below include that
+        // version's files, to compare them with the folder's.
         let may_repeat =
             planner.intent.skips_reload && plan.reply.same_as_version == Some(deployed.version);
         let repeated_version = if may_repeat { deployed.number } else { None };

@@ -31,6 +31,7 @@ use proto::v1::{self, project_write::Change};
 
 #[derive(Default)]
 pub struct WaitOptions {
+    /// Whether the command returns without waiting for the rollout.
     pub skips: bool,
     /// The services to wait for, in addition to their dependencies and all changed services. `None`
     /// means all services that the draft selects.

@@ -33,6 +33,8 @@ use std::collections::BTreeSet;
 pub const CANNOT_RETURN: &str = "cannot return to the previous modules";
 const CANNOT: &str = "cannot plan";
 
+/// Plans one deploy of a project, and gets the plan confirmed. `draft` is the configuration to
+/// deploy, and `intent` is the running command with its flags.
 pub struct Planner {
     pub project: ProjectName,
     pub draft: Draft,
@@ -41,7 +43,8 @@ pub struct Planner {
     pub files: LocalFiles,
     /// The status from before the change.
     pub before: v1::Status,
-    /// The volumes that the last plan renews.
+    /// The anonymous volumes that `disco up -V` replaces with fresh ones, according to the last
+    /// plan.
     pub(super) volumes_to_replace: Vec<anonymous_volumes::AnonymousVolume>,
     /// What the script has printed for the last plan.
     last_script_output: String,
@@ -182,8 +185,9 @@ impl Planner {
         self.request_plan(session).await
     }
 
-    /// Returns the short names of these services and their dependencies. Fails if the cluster would
-    /// refuse any of them.
+    /// Returns `names` and their dependencies, without the project's prefix. This requests a plan,
+    /// because only the leader can run cluster.js to find the dependencies. Fails if the cluster
+    /// would refuse any of these services.
     pub async fn dependencies(
         mut self,
         session: &mut ClusterSession,
@@ -504,7 +508,8 @@ fn build_policy(intent: &Intent, consent: &Consent, context: &Context) -> BuildP
     BuildPolicy::AskForNodes
 }
 
-/// Whether the nodes run on the person's own machine. A socket may be that of a server.
+/// Returns whether the cluster's nodes run on the user's own machine. A node that is reached with
+/// `--socket` does not count, because it may be a server.
 fn is_own_machine(context: &Context) -> bool {
     context.socket.is_none() && context.remote_cluster().is_none()
 }
