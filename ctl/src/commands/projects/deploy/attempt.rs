@@ -36,12 +36,15 @@ use std::{
     time::Duration,
 };
 
-/// Holds the cluster's keys next to the commit's folder, so that they are in no build context.
+/// Holds the checkout and, beside it, the credentials for the cluster. They are outside of the
+/// checkout, so that no image build can include them.
 const WORK_DIR: &str = "/work";
 const CHECKOUT_DIR: &str = "/work/commit";
-/// Mounted files keep their owner, and many images expect that of a person's checkout.
+/// The user and group id with which `disco apply` runs, and which owns the checkout. Mounted files
+/// keep their owner, and many images expect 1000, the id of a typical developer's account.
 const USER: u32 = 1000;
-/// The exit code of `disco-git` for a commit that another attempt would not fetch either.
+/// The exit code with which `disco-git` says that it can never fetch all of a commit's files, so a
+/// retry is pointless.
 const UNUSABLE: i32 = 3;
 const FETCH_MAX: Duration = Duration::from_secs(30 * 60);
 /// The codes of transient errors, which are not the commit's fault.
@@ -83,7 +86,7 @@ fn transient_fault(reason: String) -> DeployFault {
 }
 
 fn remove_work_dir() {
-    // If something stays, `fetch` cannot make the folder, and says so.
+    // Ignore errors. If the folder remains, the next `fetch` fails to create it, and reports that.
     let _ = fs::remove_dir_all(WORK_DIR);
 }
 
@@ -299,6 +302,8 @@ async fn apply(
         env::vars()
             .filter_map(|(name, value)| Some((name.strip_prefix(APPLY_PREFIX)?.to_owned(), value)))
     };
+    // Format a variable as a line of an env file. `disco apply` uses that text if `.env` is
+    // missing.
     let line = |(name, value): (String, String)| {
         format!(
             "{name}=\"{}\"\n",

@@ -32,7 +32,8 @@ use std::{
 
 const CANNOT: &str = "cannot find out what is deployed";
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// Long enough for the task to move to another node.
+/// How long a wait continues while the deploy task is not running. This is long enough for the task
+/// to move to another node.
 const UNWATCHED_MAX: Duration = Duration::from_secs(60);
 const LINES_IN_STATUS: usize = 10;
 
@@ -273,7 +274,7 @@ async fn preview_rows(session: &mut ClusterSession, deploy: &v1::Deploy) -> Vec<
             continue;
         };
 
-        // Ignore errors, because the user's certificate may be limited to the main project.
+        // Ignore errors, because the user's certificate may not cover the preview's project.
         let state = match read(&mut session.client, &project, /* stale */ true).await {
             // `awaits_poll` means that a deploy begins right after the next poll of the repository.
             Ok(preview) if preview.building.is_some() || preview.awaits_poll => " (deploying)",

@@ -1,4 +1,5 @@
-//! `cluster.deploy`: the command for people, and the program of the task that follows a repository.
+//! Automatic deploys from git, which `cluster.deploy()` sets up: the command `disco deploy`, and
+//! the deploy task, which runs in the cluster, polls the repository and deploys its commits.
 
 mod attempt;
 pub mod command;

@@ -14,12 +14,13 @@ use std::{
     time::Duration,
 };
 
-/// The task's own folder, which only root can read.
+/// The deploy task's home folder, which only root can read.
 pub const HOME: &str = "/var/lib/deploy";
 /// `disco-git head` leaves the key of an SSH login here.
 pub const SSH_KEY: &str = "/var/lib/deploy/head/key";
 /// `disco-git head` writes the references here. A pipe would fill up while `run` reads stderr.
 const REFS: &str = "/var/lib/deploy/head/refs";
+/// `disco-git times` writes a line with the id and the time of each commit here.
 const TIMES: &str = "/var/lib/deploy/times/list";
 const POLL_MAX: Duration = Duration::from_secs(30);
 const LINE_BYTES_MAX: u64 = 64 * 1024;
@@ -29,6 +30,8 @@ const LINE_BYTES_MAX: u64 = 64 * 1024;
 pub struct Tail(pub String);
 
 impl Tail {
+    /// Appends up to 500 characters of `line`, and drops the oldest lines to stay within
+    /// `LOG_BYTES_KEPT`.
     pub fn push(&mut self, line: &str) {
         self.0 += &format!("{line:.500}\n");
         while self.0.len() > LOG_BYTES_KEPT {
@@ -75,7 +78,8 @@ pub async fn poll(source: &DeploySource) -> Result<Found, ProgramError> {
     Ok(Found::read(source, String::from_utf8_lossy(&list).lines())?)
 }
 
-/// The time of each commit, in milliseconds. Empty if git fails: previews work without it.
+/// Returns the time of each of `commits`, in milliseconds since the Unix epoch. If git fails, the
+/// result is empty, because the times only help to choose which branches get previews.
 pub async fn commit_times(source: &DeploySource, commits: &[&str]) -> BTreeMap<String, u64> {
     let mut command = git(source, &["times"]);
     command.args(commits);
@@ -110,11 +114,12 @@ pub async fn run(
     child.output().await
 }
 
+/// Kills a process group when it is dropped.
 struct Group(Pid);
 
 impl Drop for Group {
     fn drop(&mut self) {
-        // It fails if all have ended.
+        // This fails if all of the group's processes have exited already, which is fine.
         let _ = kill_process_group(self.0, Signal::KILL);
     }
 }

@@ -11,9 +11,10 @@ use std::collections::BTreeMap;
 const HEADS: &str = "refs/heads/";
 const TAGS: &str = "refs/tags/";
 
-/// What a poll has found.
+/// The commits that a poll of the git repository has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
+    /// The commit to deploy: the head of the configured branch, or the highest matching tag.
     pub head: String,
     /// The commit of each branch that matches `previews.branches`.
     pub branches: BTreeMap<String, String>,
@@ -125,6 +126,8 @@ impl Found {
         Ok(Found { head: head.into(), branches })
     }
 
+    /// Converts the branches that get previews to the form in which they are reported to the
+    /// cluster.
     pub fn list(&self) -> v1::DeployBranches {
         let branches = self.branches.clone().into_iter();
         let branches =

@@ -1,4 +1,5 @@
-//! Reads and changes what the cluster knows about the commits of a project.
+//! Reads and changes the cluster's record of a project's deploys from git: which commit is the
+//! newest, which is deployed, and which has failed.
 
 use crate::cluster::client::{CallError, Client, mismatched};
 use disco_model::projects::project::ProjectName;
@@ -6,6 +7,8 @@ use proto::v1::{
     self, deploy_change::Step, project_read::Query, project_write::Change, read_reply,
 };
 
+/// Returns the record of the project's deploys. With `stale`, a node may answer from its own,
+/// possibly outdated state.
 pub async fn read(
     client: &mut Client,
     project: &ProjectName,
@@ -17,7 +20,8 @@ pub async fn read(
     }
 }
 
-/// Returns the log index of the change.
+/// Sends `step`, which is a user's request or a report of the deploy task. Returns the Raft log
+/// index of the change.
 pub async fn send(
     client: &mut Client,
     project: &ProjectName,

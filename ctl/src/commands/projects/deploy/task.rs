@@ -51,15 +51,17 @@ use std::{
 pub const ATTEMPT_START_PREFIX: &str = "deploying commit ";
 pub const ATTEMPT_END_PREFIX: &str = "commit ";
 pub(super) const CANNOT: &str = "cannot continue deploying";
-/// How often a manager is asked for people's requests during an attempt. A node serves too few
-/// `Watch` streams to give each project one.
+/// How often a manager is asked for users' requests, such as a pinned commit, during an attempt.
+/// This is polled because a node serves too few `Watch` streams to give each project one.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The minimum time between polls, however often the webhook is called.
 pub(super) const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The delay before retrying a failed poll, even if `every` is longer.
+/// The longest delay before a failed poll is retried, even if the poll interval (`every`) is
+/// longer.
 const POLL_AGAIN: Duration = Duration::from_secs(30);
 
-/// The newest commits that the cluster knows.
+/// Where a `__follow` process saves the commits in the cluster's record before it exits. The next
+/// process compares them with the repository, without having to ask the cluster.
 const SAVED_COMMITS_FILE: &str = "/var/lib/deploy/reported";
 /// How often an otherwise idle process checks whether the webhook's connections have closed.
 const CALLER_WAIT: Duration = Duration::from_millis(50);
@@ -87,6 +89,7 @@ impl PollOutcome {
 /// The state that the parent process passes to each new `__follow` process on its command line.
 #[derive(Clone, Copy)]
 pub(super) struct ChildArguments {
+    /// The time until the next poll is due.
     pub poll_in: Duration,
     pub last_poll: PollOutcome,
     /// The process was started by the timer alone, not by a request from the cluster.
@@ -113,23 +116,28 @@ impl ChildArguments {
     }
 }
 
+/// The state of one `__follow` process, which polls a repository and deploys its commits.
 struct Follower {
     session: ClusterSession,
     source: DeploySource,
     /// The cluster's record of this project's deploys, as last read.
     record: v1::Deploy,
-    /// What the last poll has found.
+    /// The commit to deploy, according to this process's last poll. `None` if that has failed, or
+    /// if there was none yet.
     head: Option<String>,
     last_poll_outcome: PollOutcome,
     running: Option<Running>,
 }
 
+/// A deploy attempt that is under way. `attempt` is the id that the cluster has assigned to it.
 struct Running {
     attempt: u64,
     commit: String,
     work: smol::Task<Option<v1::DeployFault>>,
 }
 
+/// The event that has ended a wait: the deadline, a webhook call, or the end of the running
+/// attempt.
 enum Woken {
     Time,
     Webhook,
@@ -325,12 +333,14 @@ impl Follower {
         }
     }
 
+    /// Replaces `self.record` with the cluster's up-to-date record.
     async fn refresh(&mut self) -> Result<(), Failure> {
         self.record =
             read(&mut self.session.client, &self.source.project(), false).await.context(CANNOT)?;
         Ok(())
     }
 
+    /// Returns a node's possibly outdated copy of the record, or `None` if it cannot be read.
     async fn stale(&mut self) -> Option<v1::Deploy> {
         read(&mut self.session.client, &self.source.project(), true).await.ok()
     }

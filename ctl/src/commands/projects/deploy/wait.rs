@@ -25,7 +25,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Without signals, the child asks the cluster this often.
+/// How often the child is started to ask the cluster for users' requests, if the node is too old to
+/// announce them with a signal.
 const REQUEST_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Loops forever: sleeps until a timer, a webhook or a signal says that there may be work. Then

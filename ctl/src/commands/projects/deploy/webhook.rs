@@ -113,7 +113,9 @@ impl Webhook {
         self.poll_receiver.recv().await.expect("`caller` lives");
     }
 
-    /// Whether the process may end. Callers that it has not accepted yet wait in the socket.
+    /// Returns whether no call is pending or being answered, so that the process may exit.
+    /// Connections that it has not accepted yet stay queued in the socket, which the parent process
+    /// keeps open.
     pub fn is_idle(&self) -> bool {
         self.poll_receiver.is_empty() && self.connections.load(Relaxed) == 0
     }
