@@ -85,15 +85,16 @@ pub(super) async fn existing_project(
         }
     }
 
-    // Download the project's cluster.js if the cluster stores one (`has_own_script`), and this
-    // folder has none (`Modules::are_there`).
+    // If the project's previous folder had a cluster.js (`has_own_script`) and this folder has none
+    // (`Modules::are_there`), download it, along with the other stored files that are missing here.
     if wants_script && has_own_script(&stored_modules) && !Modules::are_there(context) {
         fetch::write_missing(&mut session, project, context).await?;
     }
     Ok(())
 }
 
-/// Whether the modules of a version came from a cluster.js that `disco up` had put into the folder.
+/// Returns whether the stored `files` of a version have a cluster.js like the one that `disco up`
+/// writes into a folder. It is recognized by a Compose import that binds its ports to localhost.
 pub fn has_own_script(files: &BTreeMap<String, String>) -> bool {
     files.get(ENTRY).is_some_and(|script| {
         modules::stacks_of(script).iter().any(|(_, reading)| reading.binds_ports_to_localhost)

@@ -148,6 +148,7 @@ fn systemctl(verb: &str, unit: &Path) -> Result<(), Failure> {
     )
 }
 
+/// Runs `command`. If it fails, the error includes its standard error.
 fn succeed(command: &mut Command) -> Result<(), Failure> {
     let failure = Failure::negative(format!("`{}` has failed", command.get_program().display()));
     match command.output() {

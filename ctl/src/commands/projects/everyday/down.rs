@@ -223,7 +223,8 @@ pub async fn remove_stopped(
     run(session, &names, with_volumes, timeout, yes, must_ask).await
 }
 
-/// Whether `docker compose down -v` would remove this volume, too. A `VOLUME` of an image is named
+/// Returns whether `docker compose down -v` would remove `volume`, which is named without the
+/// project's prefix. That includes the volume for an image's `VOLUME`, which Disco names
 /// `SERVICE--PATH`.
 fn is_private(declared: &Modules, volume: &str) -> bool {
     declared.private_volumes.iter().any(|name| name == volume)

@@ -46,7 +46,8 @@ pub async fn run(
     {
         match send(&mut session, &task.id, signal).await {
             Ok(()) => session.out.say(format!("sent the signal {signal} to {}", shown(&task.id))),
-            // The service was stopped above, so the task has exited or soon will.
+            // Ignore the error: the task may have exited already because its service was stopped
+            // above. The wait below checks that it is gone.
             Err(_) if signal == SIGKILL => {}
             Err(failure) => return Err(failure),
         }

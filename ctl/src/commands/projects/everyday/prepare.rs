@@ -40,6 +40,7 @@ use std::{fs, io::IsTerminal as _, path::Path, time::Duration};
 /// A folder's cluster after [`cluster`] or [`start`] has made sure that it runs.
 #[derive(Default)]
 pub struct Prepared {
+    /// Whether this command has created the cluster.
     pub is_new: bool,
     /// The client that has found the cluster running, with its open connection.
     client: Option<Box<Client>>,
@@ -79,7 +80,8 @@ pub async fn cluster(
     compose_files: ComposeFiles,
     yes: bool,
 ) -> Result<Prepared, Failure> {
-    // Dropping the bar erases its last step, before a builder or a task writes to the terminal.
+    // The steps below may leave a progress line on the terminal. Dropping this bar on return erases
+    // it, before a build or a task writes there.
     let _meter = ProgressBar::default();
     let context = Context::new(global)?;
     if !context.uses_shared_node() {
@@ -114,7 +116,7 @@ pub async fn cluster(
     let mut is_new = None;
     if requested.node.is_none() && node_context.cluster()?.is_some() {
         is_new = Some(start(node_context.clone(), out, spawner, yes).await?.is_new);
-        // Only a restore leaves a project without a folder.
+        // If the project exists on the node but no folder owns it, it was restored from a backup.
         let is_restored = !machine.owners().contains_key(project.name());
         let wants_script = is_restored && !global.compose.has_file_or_name_flags();
         adopt::existing_project(

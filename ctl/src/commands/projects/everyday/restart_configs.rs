@@ -132,7 +132,8 @@ fn text_digest(spec: &ServiceSpec, target: &str) -> Option<Digest> {
     }
 }
 
-/// Asks the leader what applying these services would change. Prints and uploads nothing.
+/// Asks the leader what deploying the services `names` would change. Prints and uploads nothing.
+/// Returns `None` if planning fails without listing any change.
 async fn plan_for(
     session: &mut ClusterSession,
     project: &ProjectName,

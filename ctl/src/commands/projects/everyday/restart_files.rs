@@ -31,7 +31,7 @@ use disco_model::{
 use proto::v1::{self, project_read::Query, read_reply};
 use std::collections::BTreeSet;
 
-/// Edits that a restart may send.
+/// Edits of mounted files that `disco restart` may send, with the plan that deploys them.
 pub struct Edits {
     approved_plan: Settled,
     services: Vec<ChangedUploads>,
@@ -254,7 +254,8 @@ fn limit_to_restart(draft: &mut Draft, names: Vec<String>) {
     draft.scope.keeps_containers = true;
 }
 
-/// Whether an edit would go into a volume that is also used by a service which keeps its version.
+/// Returns whether an edit would go into a volume that is also mounted by a service outside of
+/// `services`, which the restart does not deploy.
 fn edits_volume_of_other_service(status: &v1::Status, services: &[ChangedUploads]) -> bool {
     let uploads = services.iter().flat_map(|changed| &changed.uploads);
     let names = Vec::from_iter(uploads.filter_map(|upload| upload.deployed.volume.as_ref()));

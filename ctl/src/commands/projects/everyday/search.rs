@@ -162,6 +162,8 @@ fn project_file(folder: &Path) -> Option<PathBuf> {
     compose.or(disco_files.into_iter().find(|path| path.exists()))
 }
 
+/// Returns whether `folder` has a project's files, or is recorded as the folder of a project on
+/// this machine's shared node.
 fn is_project(folder: &Path) -> bool {
     let is_known = |machine: Machine| {
         machine

@@ -224,8 +224,9 @@ async fn send_edits(
     Ok(sent)
 }
 
-/// The writes that restart the running services in `status`, and start the stopped ones. Send them
-/// as one change, or else a service that another one has started would be restarted.
+/// Returns the writes that restart the running services in `status`, and start the stopped ones.
+/// Send them as one change. Otherwise a stopped service could be started along with a service that
+/// needs it, and then be restarted at once.
 fn restart_writes(status: &v1::Status, timeout: Option<Duration>) -> Result<Vec<Op>, Failure> {
     let mut writes = selection::timeout_writes(status, timeout)?;
     let mut stopped = Vec::new();

@@ -44,9 +44,9 @@ use proto::{
 use serde_json::json;
 use std::{io::IsTerminal as _, time::Duration};
 
-/// How many earlier lines of each task the logs begin with.
+/// How many earlier lines of each task's log are shown when `up` begins to follow the logs.
 const LOG_LINES: u32 = 100;
-/// How long the last lines of a task may take to arrive.
+/// How long to keep following the logs after a service has exited, so that its last lines arrive.
 const LAST_LINES: Duration = Duration::from_secs(1);
 
 /// Runs `disco up`: creates or starts the cluster if necessary, deploys the folder's services, and
@@ -237,6 +237,8 @@ async fn start(
     selected.retain(|name| draft.concerns(&project.short_name(name)));
     let named = wait_options.named.as_deref();
     let recreated = services_to_recreate(args, &draft, &project, &selected, named);
+    // If nothing has changed, the leader need not run cluster.js again. But it must if exited
+    // services are removed below, because that run creates them again.
     intent.skips_reload = exited.is_empty();
 
     let settled = Planner::new(session, draft, intent).await?.settle(session).await?;
@@ -361,6 +363,8 @@ async fn draft(
     }
 
     // Decide what happens to deployed services that the active Compose files do not declare.
+    // Orphans, which no profile declares, are removed with `--remove-orphans`, and also with
+    // `--yes` if no service is named.
     let compose_services =
         before.services.iter().filter(|service| draft.modules.is_of_stack(&project, service));
     let existing: Vec<String> =
@@ -422,7 +426,8 @@ async fn draft(
     Ok(draft)
 }
 
-/// Whether the service still has a container from before the apply.
+/// Returns whether the current version of `service` still has a container that existed in the
+/// status `before` the deploy. This is always false for a scheduled job.
 fn has_same_tasks(service: &v1::Service, before: &v1::Status) -> bool {
     let is_old = |task: &v1::Task| {
         before.services.iter().flat_map(|old| &old.tasks).any(|old| old.id == task.id)

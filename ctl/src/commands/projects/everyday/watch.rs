@@ -35,7 +35,7 @@ use std::{
 };
 
 const INTERVAL: Duration = Duration::from_millis(200);
-/// The first and the longest pause before edits that have not arrived are sent again.
+/// The first and the longest delay before a failed sync is retried. The delay doubles each time.
 const RETRY_SOON: Duration = Duration::from_secs(1);
 const RETRY_LATE: Duration = Duration::from_secs(16);
 /// How many paths one `rm` gets.
@@ -44,6 +44,7 @@ const DELETED_AT_ONCE: usize = 200;
 const ALWAYS_IGNORED: &str = "**/.git **/.idea/** **/*___jb_old___ **/*___jb_tmp___ **/.#* **/#*# **/4913 \
     **/*~ **/.*.sw[pxon] **/.*.kate-swp **/*-go-tmp-umask";
 
+/// A function that opens a new session with the cluster.
 type Open<'a> = &'a dyn Fn() -> Result<ClusterSession, Failure>;
 /// File metadata, keyed by path relative to the rule's path. If the rule names a file, the key is
 /// empty.
@@ -60,7 +61,7 @@ struct Watched {
     files: Arc<WatchedFiles>,
     /// The files as they were when they last reached all of the service's tasks.
     synced: Stamps,
-    /// The files at the last attempt.
+    /// The files as they were at the last attempt to sync, whether or not it succeeded.
     last_attempted_scan: Stamps,
     /// The last failure and its retry delay. Set until the edits have been synced.
     failed_sync: Option<FailedSync>,
@@ -341,6 +342,7 @@ impl Watched {
     }
 }
 
+/// Returns the entries of the scan `new` that the scan `old` lacks, or has with another stamp.
 fn changed<'a>(old: &Stamps, new: &'a Stamps) -> impl Iterator<Item = (&'a PathBuf, &'a Stamp)> {
     new.iter().filter(|(path, stamp)| old.get(*path) != Some(*stamp))
 }
