@@ -21,12 +21,13 @@ use proto::v1;
 use serde_json::{Map, Value, json};
 use std::{collections::BTreeMap, path::Path};
 
+/// A Compose stack as the cluster has it now.
 pub struct Deployed {
-    /// The services of the file and those of the cluster. Where the cluster has one, that decides
-    /// on its image, mounts and ports.
+    /// The services in the Compose file and those in the cluster. A deployed service has the image,
+    /// mounts and ports of its deployed spec.
     pub stack: Stack,
     pub project: ProjectName,
-    /// With only the stack's services.
+    /// The cluster's status, with only the stack's services.
     pub status: v1::Status,
     /// The volumes that hold uploaded paths, keyed by mount source, like `./uploads`.
     pub volumes_of_uploaded_paths: BTreeMap<String, UploadVolume>,
@@ -36,13 +37,13 @@ pub struct Deployed {
     pub set_by_hand_ms: BTreeMap<String, u64>,
 }
 
-/// The volume that stands for a written path of the project folder.
+/// The cluster's volume that holds an uploaded path which is mounted writable, like `./data`.
 pub struct UploadVolume {
-    /// The name in the project.
+    /// The volume's name, without the project's prefix.
     pub name: String,
-    /// Where the path is in the volume. Empty: it is all of it.
+    /// Where the uploaded path is inside the volume. Empty if it is the whole volume.
     pub subpath: String,
-    /// The volume has one file, and stands for that.
+    /// Whether the uploaded path is a single file, which is all that the volume holds.
     pub is_file: bool,
 }
 
@@ -104,7 +105,7 @@ impl Deployed {
         self.status.services.iter().find(|service| service.name == self.project.full_name(name))
     }
 
-    /// Whether a person has turned the service off, or has never deployed it.
+    /// Returns whether the service is stopped, has no tasks, or is not deployed.
     pub fn is_off(&self, name: &str) -> bool {
         self.service(name).is_none_or(|service| service.stopped || service.tasks.is_empty())
     }

@@ -29,8 +29,9 @@ const LIST_ALL: &str = r#"list container -a
 [ "$(docker info -f '{{.Name}}')" = "$(uname -n)" ] || { echo 'this Docker runs on another machine than the node' >&2; exit 1; }
 list volume; list image -a; list network"#;
 
-/// Defines `tools OPTIONS…`, which runs `$script` in an empty container with the machine's own
-/// programs. So it needs no image and no root, and sees the owners that the stack's containers see.
+/// Defines the shell function `tools OPTIONS…`, which runs `$script` in a helper container. Its
+/// image is empty, and the host's programs are mounted into it. So nothing has to be pulled, the
+/// user need not be root, and files have the owners that the stack's containers see.
 const TOOLS: &str = r#"docker rm -f $name >/dev/null 2>&1 || true
 docker rmi $name >/dev/null 2>&1 || true
 work=$(mktemp -d -p "$pipes" disco-pipe.XXXXXX)
@@ -50,7 +51,8 @@ pub async fn inventory(host: &Host, stopped: &[FormerContainer]) -> Result<Inven
     Ok(Inventory { containers, volumes, images, networks, ..Inventory::default() })
 }
 
-/// An inventory of only the containers. It is quick enough for the time in which the stack is down.
+/// Lists only Docker's containers. Unlike `inventory`, this is quick enough to run during the
+/// stack's downtime.
 pub async fn containers(host: &Host) -> Result<Inventory, Failure> {
     let [containers] = lists(host, "list container -a").await?;
     let containers = containers.into_iter().map(|json| Container::new(json, &[])).collect();
@@ -141,7 +143,8 @@ pub async fn paths_with_remapped_owners<'a>(
         .collect())
 }
 
-/// The SHA-256 of each file that can be read.
+/// Returns the SHA-256 of each of `files` on the host, keyed by path. Unreadable files are left
+/// out.
 pub async fn digests(host: &Host, files: &[&str]) -> Result<BTreeMap<String, String>, Failure> {
     let files: Vec<String> = files.iter().map(|file| quoted(file)).collect();
     let script = format!("sha256sum /dev/null {} || true", files.join(" "));
@@ -216,6 +219,7 @@ pub async fn sizes(host: &Host, volumes: &[&str]) -> Result<(Vec<u64>, u64), Fai
     ))
 }
 
+/// Copies Docker's image `id` into the cluster, under the name `name`.
 pub async fn push_image(host: &Host, id: &str, name: &str) -> Result<(), Failure> {
     let save = format!("docker save {}", quoted(id));
     host.transfer(&format!("copy the image {name}"), ["image", name, "", &save]).await.map(drop)
@@ -295,7 +299,8 @@ pub async fn archive_size(host: &Host, from: &v1::Volume) -> Result<u64, Failure
     })
 }
 
-/// Copies a volume of Docker, a folder or a file into a new volume.
+/// Saves the files of `volume` in Docker's new volume `copy`, before a move back replaces them.
+/// `volume` names a volume of Docker, or the path of a folder or a file on the host.
 pub async fn save(host: &Host, volume: &str, copy: &str) -> Result<(), Failure> {
     let call = format!("tools -v {}:/0:ro -v {}:/1", quoted(volume), quoted(copy));
     let inside = "from=/0; [ ! -d /0 ] || from=/0/.; cp -a --reflink=auto $from /1; sync -f /1";

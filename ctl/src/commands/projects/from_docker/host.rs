@@ -48,11 +48,13 @@ fn local_data_dir(context: &Context, node: &v1::Node) -> Option<PathBuf> {
     Some(context.file("instances").join(instance_id).join("data"))
 }
 
+/// The machine that has both Docker and the cluster's node `node`.
 pub struct Host {
     pub node: v1::Node,
-    /// `None`: it is this machine.
+    /// The SSH connection and its login, or `None` if the host is this machine.
     server: Option<(Machine, SshTarget)>,
-    /// Where Docker's containers can open a pipe, as a word of `sh`. See `docker::rehearse`.
+    /// The folder for named pipes that Docker can mount, already quoted for `sh`.
+    /// `docker::rehearse` chooses it from `PIPES`.
     pub pipes: &'static str,
     discod: PathBuf,
     data_dir: PathBuf,
@@ -203,7 +205,7 @@ impl Host {
     }
 }
 
-/// Reads the output of `df -Pk`.
+/// Returns the available bytes from the last line of `table`, the output of `df -Pk`.
 pub fn free_bytes(table: &str) -> Result<u64, Failure> {
     let free = table.lines().last().and_then(|line| line.split_whitespace().nth(3));
     let kib = free.and_then(|kib| kib.parse::<u64>().ok());

@@ -26,7 +26,7 @@ pub struct Inventory {
     pub networks: Vec<Value>,
     /// The SHA-256 of the files that are mounted as secrets or configs, by their paths.
     pub digests: BTreeMap<String, String>,
-    /// Only on the way back: what the machine has at [`Inventory::bound_paths`].
+    /// What the machine has at each of the `bound_paths`. Only a move back to Docker fills this in.
     pub paths: BTreeMap<String, PathContent>,
 }
 
@@ -47,7 +47,8 @@ impl PathContent {
 #[derive(Clone, Debug)]
 pub struct Container {
     pub json: Value,
-    /// As it was before a move has stopped it.
+    /// The container's restart policy, ports and running state from before a move stopped it. For a
+    /// container that no move has stopped, this is its current state.
     pub saved_state: FormerContainer,
 }
 
@@ -59,6 +60,8 @@ pub enum Origin<'a> {
 }
 
 impl Origin<'_> {
+    /// Returns false for a bind mount of a system path or of Docker's socket, which has no data to
+    /// move.
     pub fn may_have_data(self) -> bool {
         !matches!(self, Origin::BindMount(path) if !may_have_data(path) || is_socket(path))
     }
@@ -131,6 +134,7 @@ impl Container {
         text(&self.json["Name"]).trim_start_matches('/')
     }
 
+    /// Returns the container's label `com.docker.compose.NAME`, or an empty string if it has none.
     pub fn label(&self, name: &str) -> &str {
         label(&self.json["Config"], name)
     }
@@ -140,16 +144,19 @@ impl Container {
         self.saved_state.runs || self.saved_state.restart == "always"
     }
 
+    /// Returns whether the container has ever run. Until then, Docker reports a start in the year
+    /// 1.
     pub fn has_started(&self) -> bool {
         !self.saved_state.started_at.starts_with("0001-")
     }
 
+    /// Returns true unless the container has a read-only mount at `target`.
     pub fn may_write(&self, target: &str) -> bool {
         let mut mounts = list(self.json.get("Mounts")).iter();
         !mounts.any(|mount| mount["Destination"] == target && mount["RW"] == false)
     }
 
-    /// The part of its volume that a mount shows. Empty: all.
+    /// Returns the volume's subfolder that is mounted at `target`, or "" for the whole volume.
     pub fn subpath(&self, target: &str) -> &str {
         let mut mounts = list(self.json["HostConfig"].get("Mounts")).iter();
         let mount = mounts.find(|mount| mount["Target"] == target);
@@ -174,7 +181,8 @@ impl Inventory {
         all.filter(|it| it.saved_state.runs || !it.is_from_compose_run()).collect()
     }
 
-    /// The active containers beside a project. A helper of an interrupted command does not count.
+    /// Returns the containers outside the Compose `project` that run, or that Docker would start. A
+    /// helper container that an interrupted move has left behind does not count.
     pub fn outsiders(&self, project: &str) -> impl Iterator<Item = &Container> {
         let others = self.containers.iter().filter(move |it| it.label("project") != project);
         others.filter(|it| it.is_active() && !it.name().starts_with(HELPER))
@@ -195,6 +203,8 @@ impl Inventory {
         paths
     }
 
+    /// Returns what the machine has at `path`. A path that was not inspected counts as a folder
+    /// with files.
     pub fn content(&self, path: &str) -> PathContent {
         self.paths.get(path).copied().unwrap_or(PathContent::Folder)
     }

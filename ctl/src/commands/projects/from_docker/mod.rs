@@ -247,7 +247,8 @@ async fn open_host(
     Host::open(&session.context, node, args.login.as_deref()).await
 }
 
-/// `disco down --to-docker`.
+/// Runs `disco down --to-docker`: moves the folder's stacks back to Docker. Starts over if somebody
+/// changes a stack while the user is confirming its move.
 pub async fn back(
     mut session: ClusterSession,
     args: &DockerArgs,

@@ -14,8 +14,9 @@ use crate::{
 use proto::v1;
 use std::net::IpAddr;
 
-/// Returns the public services that must be removed to give Docker ports 80 and 443. The ingress
-/// keeps these ports while any such service exists, even a stopped one.
+/// Returns the stack's public services, if a container that will start needs port 80 or 443. They
+/// must be removed, because Disco's reverse proxy keeps these ports while any public service
+/// exists, even a stopped one.
 pub fn sites_to_remove(list: &StartList<'_>, deployed: &Deployed) -> Vec<String> {
     if !list.starting().flat_map(wanted_by).any(HostPort::is_http_or_https) {
         return Vec::new();
@@ -94,6 +95,7 @@ pub fn check(
     Ok(())
 }
 
+/// Returns the fixed host ports that `container` publishes when it runs.
 fn wanted_by(container: &Container) -> Vec<HostPort> {
     HostPort::all_in(&container.json["HostConfig"]["PortBindings"])
 }

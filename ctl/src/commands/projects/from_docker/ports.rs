@@ -47,7 +47,8 @@ impl HostPort {
         !self.is_udp && [80, 443].contains(&self.number)
     }
 
-    /// Whether each client of `other` reaches this one.
+    /// Returns whether this is the same port as `other`, and listens on every address that `other`
+    /// does. For example, `0.0.0.0:80` covers `127.0.0.1:80`.
     pub fn covers(self, other: HostPort) -> bool {
         (self.number, self.is_udp) == (other.number, other.is_udp)
             && (self.at.is_unspecified() || self.at == other.at)
@@ -64,6 +65,7 @@ impl fmt::Display for HostPort {
     }
 }
 
+/// Parses the address at which a port is published. An empty or invalid one means all addresses.
 fn address(written: &Value) -> IpAddr {
     text(written).parse().unwrap_or(Ipv6Addr::UNSPECIFIED.into())
 }

@@ -12,7 +12,8 @@ use std::{
 };
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-/// A program may listen some time after its task counts as running.
+/// How long to wait for a port to open, because a program may begin to listen some time after its
+/// task counts as running.
 const OPEN_WITHIN: Duration = Duration::from_secs(30);
 
 /// Returns the published TCP ports of the moving services that accept connections from this machine
@@ -29,7 +30,8 @@ pub async fn answering(host: &Host, survey: &Survey<'_>) -> BTreeSet<u16> {
     &ports - &unreachable_ports(host, &ports).await
 }
 
-/// Those of the ports that do not answer, even after some time.
+/// Returns those of the TCP `ports` on the node's machine that still accept no connection after
+/// retrying for `OPEN_WITHIN`.
 pub async fn lost(host: &Host, mut ports: BTreeSet<u16>) -> BTreeSet<u16> {
     let began = Instant::now();
     loop {
@@ -94,6 +96,7 @@ pub fn firewall_blocks(rules: &str, port: u16) -> bool {
     drops_by_default && !rules.lines().any(allows)
 }
 
+/// Returns the target of an iptables rule: `DROP` for `… -j DROP`.
 fn target(rule: &str) -> Option<&str> {
     rule.rsplit_once(" -j ")?.1.split(' ').next()
 }

@@ -19,13 +19,16 @@ use disco_compose::full_name;
 use disco_model::{services::container::contains, volumes::neighbours::bare_image_name};
 use serde_json::{Map, Value};
 
+/// What happens to each container of the Compose project when the stack moves back to Docker.
 #[derive(Default)]
 pub struct StartList<'a> {
-    /// They get their restart policies back, and start if `saved_state.runs` is set.
+    /// The containers that get their restart policies back. They start if `saved_state.runs` is
+    /// set.
     pub resumed: Vec<&'a Container>,
-    /// They stay stopped, because the stack no longer has their services.
+    /// The containers that stay stopped, because the stack no longer has their services.
     pub orphans: Vec<&'a Container>,
-    /// The first of each pair stays stopped, because the second has its data.
+    /// Pairs of duplicates that would write the same data. The first stays stopped, and the second
+    /// is resumed.
     pub second_writers: Vec<(&'a Container, &'a Container)>,
 }
 
@@ -143,7 +146,8 @@ impl<'a> StartList<'a> {
         Ok(list)
     }
 
-    /// Whether a container would start that the record does not know.
+    /// Returns whether a container would start that is not listed in `record`, the record of the
+    /// move.
     pub fn has_new(&self, record: &TakenOver) -> bool {
         self.starting().any(|container| record.container(&container.saved_state.id).is_none())
     }
@@ -218,6 +222,8 @@ fn service_of(container: &Container, deployed: &Deployed) -> String {
     full_name(&deployed.stack.name, container.label("service"))
 }
 
+/// Returns whether the Compose file declares `service` in an active profile, and the service is not
+/// scaled to zero.
 fn is_wanted_by_file(service: &str, deployed: &Deployed) -> bool {
     let is_wanted = |options: &Map<String, Value>| options.get("replicas").is_none_or(|it| it != 0);
     is_in_file(&deployed.stack, service) && deployed.options(service).is_some_and(is_wanted)
@@ -246,6 +252,8 @@ fn is_second_writer(
     })
 }
 
+/// Returns whether two containers have the same image, or images whose names differ only in their
+/// registry path and tag, like `postgres:16` and `postgres:17`.
 fn has_same_program(one: &Container, other: &Container) -> bool {
     let [own, others] = [one, other].map(|it| bare_image_name(text(&it.json["Config"]["Image"])));
     own == others || one.json["Image"] == other.json["Image"]

@@ -55,7 +55,8 @@ pub enum Outcome {
     Declined,
 }
 
-/// What the plan of a move was made from.
+/// The state from which a move was planned: the cluster's status, the record of an earlier move,
+/// and Docker's containers (`found`).
 pub struct Basis<'a> {
     pub status: &'a v1::Status,
     pub record: Option<&'a TakenOver>,
@@ -145,6 +146,7 @@ pub async fn status(session: &mut ClusterSession) -> Result<v1::Status, Failure>
     session.client.status(false).await.context("cannot read the cluster's status")
 }
 
+/// Returns the record of each stack that the project has moved, or has begun to move, from Docker.
 pub async fn records(session: &mut ClusterSession) -> Result<Vec<TakenOver>, Failure> {
     let project = session.project()?;
     let read = taken_over::read_all(&mut session.client, &project).await;

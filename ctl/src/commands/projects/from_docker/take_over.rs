@@ -88,7 +88,8 @@ impl Move<'_> {
             return self.complete_earlier_move(&mut record, &initial_status).await;
         }
 
-        // Survey the stack in Docker, and ask the user to confirm the move.
+        // Survey the stack in Docker, and ask the user to confirm the move. `at_docker` is the
+        // earlier record if it says that Docker has the newest data.
         let at_docker = if is_moved { None } else { earlier_record.as_ref() };
         let docker_project = match self.docker_project(&inventory, earlier_record.as_ref()) {
             Ok(name) => name,

@@ -133,7 +133,7 @@ impl Move<'_> {
     }
 }
 
-/// A container of any project that can write into the path.
+/// Returns the name of a Docker container, of any project, that can write to the host path `path`.
 fn writer_of<'a>(found: &'a Inventory, path: &str) -> Option<&'a str> {
     let writer = found.containers.iter().find(|container| {
         found.mounts(container).into_iter().any(|(target, origin)| {
@@ -143,6 +143,8 @@ fn writer_of<'a>(found: &'a Inventory, path: &str) -> Option<&'a str> {
     writer.map(|container| container.name())
 }
 
+/// Returns whether git ignores any file below the path `source` of the project `folder`, apart from
+/// those in `.disco`. Returns false if git cannot be run.
 fn has_ignored_files(folder: &Path, source: &str) -> bool {
     let mut git = Command::new("git");
     git.args(["-c", "core.fsmonitor=false", "--literal-pathspecs", "ls-files", "--others"]);

@@ -380,13 +380,14 @@ impl<'a> Survey<'a> {
     }
 }
 
-/// The part of its volume that a mount shows. Empty: all.
+/// Returns the volume's subfolder that `options` mount at `target`, or "" for the whole volume.
 fn subpath<'a>(options: &'a Options, target: &str) -> &'a str {
     let mut all = list(options.get("volumes")).iter().map(text);
     let mount = all.find(|mount| mount.split(':').nth(1) == Some(target)).unwrap_or_default();
     mount.split([':', ',']).find_map(|flag| flag.strip_prefix("subpath=")).unwrap_or_default()
 }
 
+/// Returns whether `image`, the output of `docker inspect`, declares `target` as a `VOLUME`.
 fn is_of_image(image: &Value, target: &str) -> bool {
     let declared = image["Config"]["Volumes"].as_object().into_iter().flat_map(Map::keys);
     image_volumes::plain(&Vec::from_iter(declared.cloned())).iter().any(|path| path == target)

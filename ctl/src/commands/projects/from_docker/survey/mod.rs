@@ -32,7 +32,8 @@ pub const COMPOSE_CREATE_HINT: &str =
 
 type Options = Map<String, Value>;
 
-/// What would differ after a move, by the word with which `--accept` allows it.
+/// The ways in which the stack would behave differently after a move. Each has a category, like
+/// `data`, with which `--accept` allows it, and a description.
 #[derive(Debug, Default)]
 pub struct Differences(pub BTreeSet<(&'static str, String)>);
 
@@ -70,16 +71,19 @@ pub enum Direction<'a> {
     ToDocker { deployed: &'a Deployed, list: &'a StartList<'a> },
 }
 
+/// The plan for moving one stack, which results from comparing its services with Docker's
+/// containers.
 pub struct Survey<'a> {
     direction: Direction<'a>,
     stack: &'a Stack,
     docker: &'a Inventory,
     pub record: TakenOver,
-    /// See [`in_start_order`].
+    /// The containers that the move concerns, in start order: each group depends only on earlier
+    /// groups.
     pub groups: Vec<Vec<&'a Container>>,
-    /// Docker's images, by the names that they get.
+    /// The `docker inspect` output of each image to copy, keyed by its new name in the cluster.
     pub images: BTreeMap<String, &'a Value>,
-    /// The writable bind mounts, as the node has them.
+    /// The host paths of the bind mounts that the services may write to.
     pub writable_paths: BTreeSet<&'a str>,
     /// The plan's lines: a subject, and what happens to it. The caller adds those for the volumes
     /// that are copied.
@@ -408,7 +412,8 @@ pub fn check_may_stop(container: &Container) -> Result<(), Failure> {
         .hint("wait for it to exit, or save its data and remove it"))
 }
 
-/// The content of the secret or config at this path.
+/// Returns the secret or config that a service's `options` mount at `target`: a text, or a
+/// reference to a secret.
 pub fn file_of<'a>(options: &'a Options, target: &str) -> Option<&'a Value> {
     let file = options.get("files")?.get(target)?;
     Some(file.get("content").unwrap_or(file))

@@ -217,7 +217,8 @@ impl<'a> Survey<'a> {
         words.map(<[u8]>::to_vec).collect()
     }
 
-    /// The bytes of a text or a secret.
+    /// Returns the bytes of `value`, which is a text or a reference to a secret. Returns `None` if
+    /// this folder lacks the secret's value.
     fn resolve_text_or_secret<'v>(&self, value: &'v Value) -> Option<&'v [u8]>
     where
         'a: 'v,
@@ -226,7 +227,8 @@ impl<'a> Survey<'a> {
         value.as_str().map(str::as_bytes).or_else(secret)
     }
 
-    /// Whether this is the way back, and only the cluster has the value, so it cannot be compared.
+    /// Returns whether the stack is moving back to Docker and this folder lacks `value`, such as a
+    /// secret that only the cluster has. Such a value cannot be compared.
     fn is_known_only_to_cluster(&self, value: &Value) -> bool {
         self.deployed_if_moving_back().is_some() && self.resolve_text_or_secret(value).is_none()
     }
