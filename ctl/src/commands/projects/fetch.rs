@@ -255,15 +255,17 @@ impl Fetched {
         }
     }
 
+    /// Adds a note that consists of `start` and the joined `words`, unless there are no words.
     fn note(&mut self, start: &str, words: impl IntoIterator<Item = String>, separator: &str) {
         let words = Vec::from_iter(words).join(separator);
         self.notes.extend((!words.is_empty()).then(|| format!("{start} {words}")));
     }
 }
 
-/// Whether a stored path is safe to write. Anyone who can deploy the project chooses these paths,
-/// so they must not lead out of the folder or to code that runs on this machine: client.js, or the
-/// hooks in `.git`.
+/// Returns whether a stored path may be written. Anyone who can deploy the project chooses these
+/// paths, so they must not lead out of the folder, to client.js, or into `.git` or `.disco`. Other
+/// hidden paths are allowed only for Compose files. Files that client.js imports, such as hosts.js,
+/// are allowed, although they run on this machine too.
 fn may_write(path: &str) -> bool {
     let is_allowed = |part: &str| {
         !["", ".", "..", ".git", guard::STATE_FOLDER]

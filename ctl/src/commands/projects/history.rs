@@ -16,7 +16,7 @@ use serde_json::json;
 
 pub const TOO_OLD: &str = "a rollback to a chosen version needs the cluster on this release: run \
                            `disco upgrade`, and then `disco upgrade --finish`";
-/// A line names at most this many changes.
+/// A row of `disco history` names at most this many changes.
 const NAMED_MAX: usize = 6;
 
 /// Runs `disco history`: lists the project's stored versions with their changes, and then says why
@@ -105,7 +105,8 @@ pub async fn read(
     }
 }
 
-/// The version that a rollback returns to.
+/// Returns the number of the version to which a rollback returns by default: the predecessor of the
+/// current version.
 pub fn previous(versions: &[v1::Version]) -> Option<u32> {
     versions.iter().find(|version| version.is_current)?.previous
 }

@@ -79,7 +79,7 @@ fn find<'a>(hooks: &'a [HookView], query: &str) -> Result<&'a HookView, Failure>
     Err(failure.hint("take its number from `disco hook ls`"))
 }
 
-/// The word for a result, and its error.
+/// Returns the label to show for the result of a hook's run, and its error if it has failed.
 fn words(result: &HookResult) -> (&'static str, Option<&str>) {
     match result {
         HookResult::Running => ("running", None),

@@ -112,6 +112,8 @@ fn fate_of_secrets(status: &v1::Status, project: &ProjectName) -> String {
     format!("the volumes of project {project} stay ({names}); {secrets}")
 }
 
+/// Returns the cluster's project called `name`. If there is none, the error suggests a similar
+/// name.
 fn find(status: &v1::Status, name: &str) -> Result<ProjectName, Failure> {
     let names = || status.projects.iter().map(|listed| listed.name.clone());
     let found =

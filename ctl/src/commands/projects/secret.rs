@@ -45,6 +45,8 @@ pub async fn run(session: ClusterSession, command: SecretCommand) -> Result<Exit
     }
 }
 
+/// Runs `disco secret set NAME`: reads the value from a hidden prompt, or from standard input if
+/// that is not a terminal, and stores it.
 async fn set(session: ClusterSession, name: String, wait: bool) -> Result<Exit, Failure> {
     let value = if stdin().is_terminal() {
         let what = name.strip_prefix(REGISTRY).map(|host| format!("USER:PASSWORD for {host}"));

@@ -97,7 +97,8 @@ pub async fn follow(
         }
     }
 
-    // Redeploy, or explain why a value has not been delivered.
+    // Redeploy, or explain why a value has not been delivered. `Obstacle` is ordered by how hard it
+    // is to overcome, so handle the hardest one.
     let hardest = unreached.into_iter().max_by_key(|(_, obstacle)| *obstacle);
     match hardest {
         Some((name, obstacle)) if runs(before, project) => {

@@ -125,12 +125,14 @@ pub fn names(status: &v1::Status) -> Vec<String> {
     status.services.iter().map(|service| service.name.clone()).collect()
 }
 
+/// Returns the error for a command that finds no service to act on.
 pub fn none() -> Failure {
     Failure::negative("the project has no such services")
         .hint("`disco up` starts those of this folder")
 }
 
-/// Changes all of these services, or none.
+/// Applies `change`, such as `Change::ServicesStop`, to the services with the full `names`. The
+/// cluster changes either all of them or none.
 pub async fn change(
     session: &mut ClusterSession,
     names: &[String],
@@ -140,7 +142,8 @@ pub async fn change(
     written.context("cannot change the services")
 }
 
-/// One write for each project of these services.
+/// Returns the writes that apply `change` to the services with the full `names`, one for each
+/// project that they belong to.
 pub fn writes(names: &[String], change: impl Fn(v1::ServiceNames) -> Change) -> Vec<Op> {
     let mut projects = BTreeMap::<ProjectName, Vec<String>>::new();
     for name in names {
@@ -150,7 +153,8 @@ pub fn writes(names: &[String], change: impl Fn(v1::ServiceNames) -> Change) -> 
     projects.into_iter().map(write).collect()
 }
 
-/// The writes that give `--timeout` to the tasks of these services. They go before the stop.
+/// Returns the writes that set `--timeout` as the stop timeout of the services in `status`, or none
+/// without that flag. Send them before the write that stops the services.
 pub fn timeout_writes(status: &v1::Status, timeout: Option<Duration>) -> Result<Vec<Op>, Failure> {
     let Some(timeout) = timeout else { return Ok(Vec::new()) };
     must_know(status, "--timeout")?;
@@ -160,7 +164,8 @@ pub fn timeout_writes(status: &v1::Status, timeout: Option<Duration>) -> Result<
     Ok(writes(&names(status), change))
 }
 
-/// Fails if the cluster runs an earlier release that would ignore `flag`.
+/// Fails if the cluster's feature level is below `COMPOSE_RULES`, so that it would ignore `flag`.
+/// `flag` only names the feature in the error.
 pub fn must_know(status: &v1::Status, flag: &str) -> Result<(), Failure> {
     if status.kinds_allowed >= kinds::COMPOSE_RULES {
         return Ok(());
@@ -179,7 +184,8 @@ pub fn is_cut_off(task: &v1::Task, status: &v1::Status) -> bool {
     status.nodes.iter().all(|node| node.id != task.node || node.is(NodeState::Lost))
 }
 
-/// How many tasks of these removed services have not ended yet.
+/// Returns how many tasks of removed services are still stopping. `counts` selects the services by
+/// their full names. An older node does not name them, so all of its stopping tasks count.
 pub fn ending_tasks(status: &v1::Status, counts: impl Fn(&String) -> bool) -> usize {
     status.ending_services.iter().filter(|name| counts(name)).count() + unnamed_ending_tasks(status)
 }

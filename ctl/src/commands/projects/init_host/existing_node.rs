@@ -124,7 +124,8 @@ fn with_state_in_project_folder(context: &Context) -> Context {
     folder_context
 }
 
-/// Whether the cluster has a project of this name, or a Compose stack in its first project.
+/// Returns whether the cluster has a project called `name`, or its first project has a Compose
+/// stack of that name. A stack is recognized by its services' prefix, as in `shop-web`.
 fn has_site(status: &v1::Status, name: &str) -> bool {
     let prefix = format!("{name}-");
     let is_in_stack = |service: &v1::Service| {

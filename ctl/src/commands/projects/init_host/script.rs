@@ -26,7 +26,8 @@ pub fn cannot_adapt(why: &str) -> Failure {
         .hint("move it away, run this again, and then copy your own lines into the new one")
 }
 
-/// The script that `disco up` would write.
+/// Returns a cluster.js like the one that `disco up` writes: it imports `stack` with the options
+/// `reading`, and names the project after the stack.
 pub fn new(stack: &Stack, reading: &ReadOptions) -> String {
     let name = identifier(&stack.name, "");
     let file = Value::from(format!("./{}", stack.file));
@@ -48,7 +49,8 @@ pub fn stack_name(reading: &ReadOptions) -> Result<&str, Failure> {
     }
 }
 
-/// Replaces the attributes of an import.
+/// Rewrites the `with { … }` clause of a Compose import in the cluster.js `text`, from the options
+/// `old` to `new`. Fails if the clause no longer looks as `disco` has written it.
 pub fn with_reading(text: &str, old: &ReadOptions, new: &ReadOptions) -> Result<String, Failure> {
     let name = stack_name(old)?;
     let written = old.attributes(name);

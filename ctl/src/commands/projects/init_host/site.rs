@@ -13,7 +13,7 @@ use std::io::IsTerminal as _;
 const NOT_HTTP: [u16; 15] =
     [22, 25, 587, 1025, 1433, 1883, 3306, 4222, 5432, 5672, 6379, 9092, 9229, 11211, 27017];
 
-/// The images of programs that are never the site.
+/// The images of databases, caches and queues, which never serve the website.
 const BACKENDS: [&str; 8] =
     ["postgres", "mysql", "mariadb", "mongo", "redis", "valkey", "memcached", "rabbitmq"];
 
@@ -27,7 +27,7 @@ pub struct Site {
 
 /// A service of the stack.
 struct Candidate<'a> {
-    /// As in the Compose file.
+    /// The service's name in the Compose file.
     name: &'a str,
     options: &'a Options,
     /// The ports in the container that may speak HTTP.
@@ -171,7 +171,7 @@ fn port_entries(options: &Options) -> impl Iterator<Item = &Value> {
     options.get("ports").and_then(Value::as_array).into_iter().flatten()
 }
 
-/// The port in the container.
+/// Returns the container port of an entry of the `ports` option, or `None` for UDP.
 fn tcp_port(entry: &Value) -> Option<u16> {
     if entry["protocol"] == "udp" {
         return None;

@@ -248,6 +248,8 @@ fn assigned(tokens: &[Token]) -> Option<String> {
     changes.then(|| name.clone())
 }
 
+/// Returns whether a line is a statement rather than an expression, judging by its first word and
+/// by semicolons.
 fn is_statement(tokens: &[Token]) -> bool {
     matches!(tokens.first(), Some(Token::Word(word)) if STATEMENTS.contains(&word.as_str()))
         || tokens.contains(&Token::Sign(';'))
