@@ -92,6 +92,7 @@ pub async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Fail
 /// Describes what an administrator's certificate permits, for the MAY column.
 fn may(admin: &v1::Admin) -> String {
     match admin.scope.as_str() {
+        // An older certificate has no recorded scope, and has full access.
         "" => "everything (older)".into(),
         "admin" => "everything".into(),
         "deploy" if admin.allow.is_empty() => format!("deploy {}", admin.project),

@@ -77,8 +77,9 @@ pub async fn run(mut session: ClusterSession, file: Option<&str>) -> Result<Exit
     session.changed(&reply, format!("the cluster backup is stored; {KEEP_PASSPHRASE_ADVICE}"))
 }
 
-/// Asks for a passphrase on a terminal if the cluster has none. Call this after an administrator
-/// has set a backup location. Backups also work without a passphrase, so nothing here is an error.
+/// If the cluster has a backup destination but no passphrase, asks for a passphrase on a terminal,
+/// and warns if none gets set. Call this after an administrator has set a backup destination.
+/// Volumes are also backed up without a passphrase, so nothing here is an error.
 pub(in crate::commands) async fn offer_passphrase(client: &mut Client, out: Out) {
     let status = client.status(false).await;
     if !status.is_ok_and(|status| status.cluster_backup == UploadState::NoPassphrase.as_str()) {
@@ -188,6 +189,8 @@ pub(in crate::commands) async fn until_stored(
         if status.cluster_backup != UploadState::Pending.as_str() {
             let mut problems =
                 status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into()));
+            // Look for a problem that concerns the cluster backup. A bucket without an access key
+            // counts only if the upload has failed.
             let problem = problems.find(|problem| match problem {
                 Problem::BucketKeyMissing { .. } => {
                     status.cluster_backup == UploadState::Failed.as_str()
@@ -240,6 +243,7 @@ async fn write_file(mut session: ClusterSession, file: &str) -> Result<Exit, Fai
     let (key, v1::WriteReply { index, .. }) =
         set_passphrase(&mut session.client, session.out, passphrase).await?;
     let what = format!("{what}; the nightly backups have the new passphrase already");
+    // `index` is the Raft log index of the write that has set the passphrase.
     let mut pieces = session.client.backup(index).await.context(&what)?;
     let failed = |reason: &str| Failure::negative(what.as_str()).because(reason);
     let mut bytes = Vec::new();
@@ -353,7 +357,7 @@ pub(super) enum Unreadable {
     Other(String),
 }
 
-/// Decrypts and checks a whole file.
+/// Decrypts the content of a cluster backup file with `passphrase`, and parses it.
 pub(super) fn open(file: &[u8], passphrase: &[u8]) -> Result<ClusterBackup, Unreadable> {
     let content = Key::of(file, passphrase).and_then(|key| key.open(file));
     let content = content.map_err(|error| match error {

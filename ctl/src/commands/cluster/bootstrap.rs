@@ -71,6 +71,8 @@ pub(in crate::commands) async fn run_scripts(
     let ops = Ops::new(project, yes);
     let outcome = work(&context, &ops, applies_cluster_js).await;
     let mut project = ops.into_project();
+    // Address ranges that the user has agreed to close are closed only at the end of a successful
+    // `disco bootstrap`. After a failure or in a restore they stay open, so warn.
     if (outcome.is_err() || !applies_cluster_js) && !project.ranges_to_close_at_end.is_empty() {
         project.progress.line(format!(
             "warning: the nodes' port stays open to {} until a `disco bootstrap` succeeds",
@@ -111,8 +113,10 @@ pub(in crate::commands) async fn show(project: &mut Project) -> Result<Exit, Fai
     Ok(Exit::Done)
 }
 
-/// Reads the folder's modules. If only variables are missing and the folder has no cluster, it may
-/// be a colleague's clone, so the error suggests connecting it.
+/// Reads the folder's modules: cluster.js and the files that it imports.
+///
+/// If that fails only because variables are not set, and the folder has no cluster, it may be a
+/// fresh clone of a project that is already deployed. The error then suggests `disco connect`.
 pub(in crate::commands) fn modules(context: &Context) -> Result<Modules, Failure> {
     Modules::collect(context).map_err(|failure| {
         let may_be_clone = context.cluster() == Ok(None) && Modules::outline(context).is_ok();
@@ -207,8 +211,12 @@ fn warn_of_billed_resources(project: &mut Project) {
     }
 }
 
+/// Calls `bootstrap()` in client.js, and then deploys `modules` (cluster.js and its imports), if
+/// given.
 async fn steps(script: &mut Script, ops: &Ops, modules: Option<&Modules>) -> Result<(), Failure> {
     script.call("bootstrap", ops).await?;
+    // On an existing cluster, the script may have skipped its `start_instance()` call. Still apply
+    // the arguments of that call, so that future machines use them.
     ops.machine_choice.apply_skipped(&mut *ops.project().await).await?;
     match modules {
         Some(modules) => apply::bootstrap::run(&mut *ops.project().await, modules).await,

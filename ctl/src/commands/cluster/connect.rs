@@ -80,8 +80,9 @@ pub async fn run(
     Ok(Exit::Done)
 }
 
-/// Whether a Compose stack of the first project has this name, while no project of this name has
-/// services. Compose calls a stack a project, so the two are easily confused.
+/// Whether `project` is only the name of a Compose stack in the cluster's default project, and not
+/// of a project that has services. Compose calls a stack a project, so a user may type `--deploy
+/// shop` for the services `shop-*`, which that certificate could not deploy.
 fn is_only_a_stack(project: &ProjectName, services: &[v1::Service]) -> bool {
     let prefix = format!("{project}-");
     let is_in_stack =

@@ -33,6 +33,8 @@ pub async fn run(
         return Ok(Exit::Done);
     }
 
+    // A local cluster may have a systemd unit from `disco autostart`. Find its path now, while the
+    // folder still has the cluster's files, so that the unit can be removed at the end.
     let unit = crate::commands::projects::everyday::autostart::unit_of(&context);
     let mut project = Project::open(context.clone(), out, spawner, site_of)?;
     // `settled` is `None` if no cluster was ever created in this folder.

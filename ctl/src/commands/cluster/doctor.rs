@@ -29,7 +29,8 @@ use serde_json::{Value, json};
 use std::{cmp::Ordering, fmt::Write as _, ops::RangeInclusive, time::Duration};
 
 const VERSION: &str = env!("DISCO_VERSION");
-/// A script may wait for something that never happens in a rehearsal.
+/// The time limit for the dry run of client.js, in which a script may wait for something that never
+/// happens.
 const REHEARSAL_MAX: Duration = Duration::from_secs(10);
 /// The code prefixes of problems whose text comes only from Disco or the provider, and is therefore
 /// safe to print.
@@ -249,7 +250,8 @@ fn severity(finding: &Finding) -> &'static str {
     if finding.stops { "error" } else { "warning" }
 }
 
-/// The message and the remedy, without secrets.
+/// Returns the message and the hint of `finding`, with each of the `secrets` replaced by
+/// `(hidden)`.
 fn words(finding: &Finding, secrets: &[String]) -> (String, String) {
     let hide = |text: &str| {
         secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret, "(hidden)"))
@@ -360,7 +362,8 @@ fn machines(
         };
 
         let host = node_usage.host.clone().unwrap_or_default();
-        // The cluster itself compares the other clocks with the leader's.
+        // Compare only the leader's clock with this machine's. The cluster itself compares the
+        // other nodes' clocks with the leader's. A `wall_ms` of 0 means that no time was reported.
         let is_leader = status.leader.as_ref() == Some(&node.id) && host.wall_ms > 0;
         let mut problems =
             status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into()));
@@ -392,6 +395,7 @@ has_run_out: problems.any(|problem| matches!(problem, Problem::NodeOutOfMemory {
         }
     }
 
+    // Warn about helper processes that still run an old binary after an upgrade.
     let old = old_processes::lines(
         status.nodes.iter().map(|node| (node.name.as_str(), &node.old_processes[..])),
     );

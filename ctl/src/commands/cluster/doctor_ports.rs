@@ -15,7 +15,8 @@ use std::{
 };
 
 const CONNECT_MAX: std::time::Duration = std::time::Duration::from_secs(3);
-/// A Mac allows a process 256 open files.
+/// How many ports are probed at once. Each probe needs a socket, and macOS allows a process only
+/// 256 open files by default.
 const AT_ONCE: usize = 128;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

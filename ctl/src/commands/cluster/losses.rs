@@ -16,11 +16,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How often a screen that stays open asks again.
+/// How often `disco ui` requests a new forecast.
 pub(super) const REFRESH: Duration = Duration::from_secs(10);
 const FORECAST_TIMEOUT: Duration = Duration::from_secs(5);
 const DNS_TIMEOUT: Duration = Duration::from_millis(500);
-/// Each lookup takes a thread.
+/// The maximum number of DNS lookups for one forecast, because each lookup takes a thread.
 const DNS_THREADS_MAX: usize = 64;
 
 /// Returns the notes for `disco status` about what the loss of a node would break. A cluster with a

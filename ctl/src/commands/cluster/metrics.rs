@@ -68,7 +68,8 @@ pub async fn run(
     Ok(Exit::Done)
 }
 
-/// Answers one request after the other, because each answer makes the cluster query all its nodes.
+/// The HTTP handler for Prometheus. The mutex makes it answer one request at a time, because each
+/// answer makes the cluster query all its nodes.
 struct Metrics(Mutex<ClusterSession>);
 
 impl Handler for Metrics {

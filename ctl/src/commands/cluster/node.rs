@@ -42,7 +42,7 @@ pub async fn run(session: ClusterSession, command: NodeCommand) -> Result<Exit, 
 
 /// Runs `disco node df` for one node, or for all nodes if none is named.
 async fn df(mut session: ClusterSession, name_or_id: Option<&str>) -> Result<Exit, Failure> {
-    // Any manager's own state will do, so this works while the cluster cannot write.
+    // Accept a stale status (`true`), so that this also works while the cluster cannot write.
     let status = session.client.status(true).await.context(node_df::WHAT)?;
     let selected = name_or_id.map(|name_or_id| find(&status.nodes, name_or_id)).transpose()?;
     node_df::show(session, &status, selected.map_or(&status.nodes, std::slice::from_ref)).await

@@ -14,13 +14,14 @@ use std::cmp::Reverse;
 
 pub(super) const WHAT: &str = "cannot show the disk usage";
 
-/// One thing on a node's disk, under the name that other commands take.
+/// One thing that uses a node's disk, such as a volume. `name` is in the form that other `disco`
+/// commands accept.
 struct Item {
     kind: String,
     name: String,
     bytes: u64,
     files: Option<u64>,
-    /// The command that frees it.
+    /// A hint on how to free the space. It may be empty.
     remedy: String,
 }
 

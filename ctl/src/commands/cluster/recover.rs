@@ -220,9 +220,12 @@ async fn recover_and_record(
     Ok(done)
 }
 
-/// Waits until the new leader has marked these managers as lost, and returns the names of those
-/// that remain listed. A manager that is kept for its data counts as ready until then, so a restore
-/// could choose it.
+/// Waits until the new leader no longer counts any of the removed managers `ids` as alive. Returns
+/// the names of those that stay listed as lost nodes, because they have data or a service is tied
+/// to them.
+///
+/// Such a node counts as ready until the leader notices its absence, so a volume restore right
+/// after the recovery could otherwise choose it as its target.
 async fn until_lost(client: &mut Client, ids: &[String]) -> Vec<String> {
     let mut watch = StatusWatch::default();
     while let Ok(status) = watch.next(client).await {
@@ -232,10 +235,12 @@ async fn until_lost(client: &mut Client, ids: &[String]) -> Vec<String> {
             return lost.map(|node| node.name.clone()).collect();
         }
     }
-    // The recovery has succeeded all the same.
+    // The status cannot be read. That is no error, because the recovery itself has succeeded.
     Vec::new()
 }
 
+/// Converts a manager's reply into the input of `find_survivor`: where the manager's log ends, and
+/// which managers it cannot reach.
 fn survivor_of(reply: &v1::RecoverReply) -> SurvivingManager<String> {
     let missing = reply.missing.iter().map(|n| n.id.clone()).collect();
     SurvivingManager {

@@ -67,6 +67,8 @@ pub async fn run(
 ) -> Result<Exit, Failure> {
     let context =
         if args.drill { restoring::drill::context(global)? } else { Context::new(global)? };
+    // A plain Compose folder has no client.js. Its backup is restored into the single-node cluster
+    // that all Compose folders on this machine share.
     let is_for_machine = context.uses_shared_node();
     if !is_for_machine {
         Script::must_be_there(&context)?;
@@ -76,9 +78,11 @@ pub async fn run(
     let compose = is_for_machine
         .then(|| ComposeFolder::open(global, &context, &mut source.backup))
         .transpose();
+    // Describe the backup even if it does not suit this folder, and report that error afterwards.
     source.describe(out);
     let compose = compose?;
 
+    // For a Compose folder, continue in the folder of the shared cluster (`home`).
     let context = compose.as_ref().map_or(context, |compose| compose.home.clone());
     let mut project = Project::open(context, out, spawner, site_of)?;
     project.choose_drill(args.drill)?;
@@ -105,7 +109,8 @@ pub async fn run(
         compose.write_script(&project).await?;
     }
 
-    // More servers may have got a node since the backup was sent.
+    // Sending the backup has given the nodes of that time access to the backup folders. Repeat that
+    // step, because client.js may have installed nodes on more servers afterwards.
     project.grant_access_to_backup_folders(&clusters);
     send_images(&mut project, &backup).await?;
 
@@ -114,7 +119,8 @@ pub async fn run(
     let has_script =
         backup.state.script_of(&ProjectName::FIRST).is_some_and(|it| it.deployed().is_some());
     if has_script && !is_for_machine && !args.drill && !Modules::are_there(context) {
-        // `disco project fetch` would also bring back the hosts.js of the lost server.
+        // Write only the missing files. A full `disco project fetch` would also bring back the old
+        // hosts.js, which names the lost server.
         let mut session = ClusterSession::open(global, out, spawner)?;
         if let Err(failure) = fetch::write_missing(&mut session, &ProjectName::FIRST, context).await
         {

@@ -89,8 +89,8 @@ pub async fn run(
     Ok(if healthy(&status) { Exit::Done } else { Exit::No })
 }
 
-/// The addresses of the public services. If the nodes do not report the addresses, the result is
-/// empty, and the command still shows the rest of the status.
+/// Asks the nodes for the addresses of the public services. If that fails, the result is empty, so
+/// that the command still shows the rest of the status.
 pub async fn public(session: &mut ClusterSession, status: &v1::Status) -> PublicSection {
     if !PublicSection::is_needed(status) {
         return PublicSection::default();

@@ -39,7 +39,8 @@ pub(super) struct OpenLocation {
     pub address: BackupDestination,
     pub storage: Arc<Storage>,
     pub clusters: BTreeSet<ClusterId>,
-    /// The key that has opened it, if that can be given to the cluster.
+    /// The access key that has opened the bucket, for the new cluster to use. `None` for a folder,
+    /// and for temporary or provider credentials.
     pub key: Option<SecretValue>,
 }
 
@@ -292,7 +293,8 @@ async fn open_folder(
     Ok(locations)
 }
 
-/// What client.js says about the new machines. `None`: the folder has no client.js.
+/// Makes a dry run of client.js, and returns the cluster's options and the steps that the script
+/// would take. Returns `None` if the folder has no client.js.
 async fn dry_run_setup_script(
     context: &Context,
 ) -> Result<Option<(Options, PlannedSteps)>, Failure> {

@@ -27,13 +27,16 @@ use disco_core::logic::state::{ClusterBackup, State};
 use disco_model::{projects::project::ProjectName, volumes::local_files::FileList};
 use std::fs::File;
 
+/// A Compose folder whose project is being restored onto this machine. It holds the lock of this
+/// machine's shared cluster until it is dropped.
 pub struct ComposeFolder {
     context: Context,
     project: ProjectName,
     /// The project had a cluster.js, which says where its backups go.
     had_script: bool,
     machine: Machine,
-    /// The folder of the machine's node.
+    /// The folder of the shared cluster, in which the restore runs. `context` is the user's Compose
+    /// folder.
     pub home: Context,
     _lock: File,
 }

@@ -29,6 +29,8 @@ use disco_model::{
 };
 use std::{collections::BTreeSet, path::Path};
 
+/// The cluster backup from which a restore starts, with the opened backup locations and the
+/// warnings to show before the user confirms.
 pub struct Source {
     pub backup: ClusterBackup,
     pub places: RestorePlaces,
@@ -107,6 +109,8 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
     let mut named_locations =
         source.open_further_locations(context, out, &mut tried, is_file).await;
     if is_file {
+        // A backup file may be outdated, so compare it with the cluster backup in those locations.
+        // If that one is newer, it may name further locations, so open those too.
         stored_backups = clusters::read(&named_locations, &passphrase, new_cluster, None);
         if let Some(stored) = stored_backups.remove(&cluster) {
             source.compare(out, stored, may_take_newer);

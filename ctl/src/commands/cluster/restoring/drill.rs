@@ -30,6 +30,7 @@ use proto::v1;
 use serde::Serialize;
 use std::{collections::BTreeMap, fs, os::unix::fs::DirBuilderExt as _};
 
+/// The client.js for a drill on this machine. It creates a cluster with one local node.
 const CLIENT: &str = r#"// `disco restore --drill` has written this file. `disco destroy` in this folder ends the drill.
 
 export async function init() {

@@ -17,10 +17,13 @@ use disco_model::{problem::Problem, services::condition::Reason};
 use proto::v1::{self, write_request::Op};
 use std::time::{Duration, Instant};
 
-/// The leader looks at missing host paths every two seconds.
+/// How long to wait for the leader to find host paths that are reported as missing. It checks them
+/// every two seconds.
 const PATHS_FOUND_WITHIN: Duration = Duration::from_secs(4);
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
+/// Something that a restored cluster still lacks, such as a volume, a host path or an image.
+/// `services` are those that wait for it, and `why` is the explanation for the user.
 pub(super) struct ListedItem {
     pub reason: Reason,
     pub name: String,
@@ -98,7 +101,7 @@ pub(super) async fn ask_to_start_without_data(project: &mut Project) -> Result<(
         if !ask(out, false, &question).await? {
             continue;
         }
-        // The data may have come while the question was open.
+        // The data may have arrived while the user was answering, and must then not be discarded.
         let current_status = client.status(false).await.context(CANNOT)?;
         if lacks_data(&current_status, &name) {
             client.write(write).await.context(CANNOT)?;

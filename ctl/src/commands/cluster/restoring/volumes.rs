@@ -106,6 +106,7 @@ pub(super) async fn fill(
     let meter = ProgressBar::default();
     loop {
         let status = watch.next(client).await.context(CANNOT)?;
+        // All transfers have ended. For each volume with damaged backups, say which one it got.
         if volumes_being_restored(status).next().is_none() {
             for volume in status
                 .volumes

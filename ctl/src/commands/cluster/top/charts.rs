@@ -13,7 +13,7 @@ use crate::terminal::{
 use disco_model::base::duration::{DAY_MS, MINUTE_MS};
 use time::UtcOffset;
 
-/// Twelve hours fit with 15 minutes in a column.
+/// The maximum width of a chart, in characters. It fits twelve hours at 15 minutes per column.
 const COLUMNS_MAX: usize = 49;
 const COLUMNS_PER_LABEL: usize = 12;
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];

@@ -63,6 +63,7 @@ fn of_service(event: &v1::Event, kind: MarkKind) -> Mark {
     Mark { at_ms: event.at_ms, service: event.subject.clone(), kind, text: event.text.clone() }
 }
 
+/// Makes a restart mark from an event of a task. The task `web.3` belongs to the service `web`.
 fn restart(event: &v1::Event) -> Option<Mark> {
     let (service, _) = event.subject.rsplit_once('.')?;
     let text = format!("{} {}", event.subject, event.text);

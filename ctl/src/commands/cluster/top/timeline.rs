@@ -82,7 +82,8 @@ struct Sums {
 }
 
 impl Timeline {
-    /// Limits the `requested` minutes to those since the oldest node began.
+    /// Creates a timeline for the `requested` minutes, but starts it no earlier than the first join
+    /// or measurement of any node.
     pub fn new(requested: Range<u32>, nodes: Vec<NodeHistory>) -> Timeline {
         let joins = nodes.iter().map(|node| minute_of(node.joined_ms));
         let blocks = nodes.iter().flat_map(|node| &node.blocks).map(|block| block.first_minute);
@@ -177,7 +178,8 @@ impl Timeline {
         gaps
     }
 
-    /// Returns the positions within the span of those `minutes` that it contains.
+    /// Converts `minutes` (since 1970) into indexes for a vector that has one entry for each minute
+    /// of the span. Minutes outside of the span are cut off.
     fn indexes(&self, minutes: Range<u32>) -> Range<usize> {
         let Range { start, end } = self.minutes;
         let index = |minute: u32| (minute.clamp(start, end) - start) as usize;
@@ -239,6 +241,7 @@ impl Sums {
     /// Takes the higher value of each figure. A node sends a minute twice if its daemon restarted
     /// during that minute, or if its clock was set back.
     fn raise_to(&mut self, entry: &v1::HistoryEntry) {
+        // An entry may cover several minutes, so spread its CPU time evenly over them.
         let cpu_ms = u64::from(entry.cpu_ms) / (u64::from(entry.further_minutes) + 1);
         self.cpu_ms = self.cpu_ms.max(cpu_ms);
         self.memory = self.memory.max(entry.memory_kib.map(|kib| u64::from(kib) << 10));

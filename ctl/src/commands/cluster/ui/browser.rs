@@ -12,7 +12,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// The file. It is removed when this is dropped.
+/// The path of the temporary file that redirects to the page. Dropping this value removes the file.
 pub struct Redirect(PathBuf);
 
 impl Drop for Redirect {
@@ -22,10 +22,11 @@ impl Drop for Redirect {
     }
 }
 
-/// Opens `url` in the browser. Does nothing if this machine has no desktop.
+/// Opens `url` in the browser, and returns the redirect file, which must exist until the browser
+/// has read it. Returns `None` and does nothing if this machine has no desktop.
 ///
 /// # Errors
-/// The file cannot be written, or `xdg-open` cannot be started.
+/// The file cannot be written, or `xdg-open` (`open` on macOS) cannot be started.
 pub fn open(url: &str) -> io::Result<Option<Redirect>> {
     let variable = |name: &str| env::var_os(name).filter(|value| !value.is_empty());
     if !has_desktop(env::consts::OS, |name| variable(name).is_some()) {

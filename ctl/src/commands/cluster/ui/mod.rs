@@ -110,7 +110,8 @@ struct Cluster {
     last_two_samples: Option<(usage::UsageSample, usage::UsageSample)>,
     history: History,
     projects: BTreeMap<ProjectName, Details>,
-    /// What the loss of each node would cost, and when that was asked.
+    /// The notes on what the failure of each node would break. `losses_at` is when they were
+    /// fetched.
     losses: Vec<String>,
     losses_at: Option<Instant>,
     /// The error, if the last request to the cluster failed.
@@ -187,8 +188,10 @@ fn newest_backup(volume: &v1::Volume, status: &v1::Status) -> Value {
 struct Ui {
     /// The random part of the URL, which other users of this machine do not know.
     secret: String,
+    /// The random value by which the Content Security Policy recognizes the page's script and
+    /// styles.
     nonce: String,
-    /// How the commands on the page begin.
+    /// The start of the commands that the page offers for copying, such as `disco --dir DIR`.
     command_prefix: String,
     context: Context,
     spawner: Spawner,

@@ -27,11 +27,13 @@ use std::{collections::BTreeSet, path::Path};
 /// The page shows at most this many published ports of a service. A range may have hundreds.
 const ADDRESSES_MAX: usize = 8;
 
-/// What the status does not say about a project. Earlier releases and some certificates give none
-/// of it.
+/// A project's list of versions and the state of its deploys from git, which the cluster's status
+/// does not include. Both stay empty if the cluster's release is too old, or if the user's
+/// certificate may not read them.
 #[derive(Clone, Default)]
 pub struct Details {
-    /// What the status said when `versions` were read.
+    /// The project's entry in the status when `versions` was read. The list is read again when that
+    /// entry changes.
     pub cached_for_status_entry: Option<v1::Project>,
     pub versions: Vec<v1::Version>,
     pub git: v1::Deploy,
@@ -47,6 +49,7 @@ enum Outcome {
     /// rolling update fails halfway.
     Failed,
     Deployed,
+    /// A version that is no longer the current one. The page offers a rollback to it.
     #[default]
     Earlier,
 }
@@ -75,7 +78,8 @@ struct Deploy {
     rollback: Option<String>,
 }
 
-/// The project whose commits this service deploys. A person's own service may have such a name too.
+/// If `service` is one that Disco runs to deploy a project from git, returns that project. The
+/// command is checked too, because a user's own service may also be called `deploy-*`.
 fn deployed_by(service: &v1::Service) -> Option<ProjectName> {
     let name = service.name.strip_prefix(SERVICE_PREFIX)?;
     if service.command == ["disco", "__deploy"] { ProjectName::parse(name) } else { None }

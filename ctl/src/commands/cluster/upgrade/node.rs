@@ -247,6 +247,7 @@ async fn send_missing(
     Ok(true)
 }
 
+/// Why the trial of a new binary has failed. Each variant holds the reason.
 enum Verdict {
     /// The node runs its old program again.
     Returned(String),
@@ -402,8 +403,9 @@ async fn until_back(client: &mut Client, node: &v1::Node, sha256: &str, deadline
     false
 }
 
-/// The tasks that run on a node, and their process ids. Leaves out those that may fall asleep at
-/// any time.
+/// Returns the process id of each task that runs on `node`, to check later that the tasks have
+/// survived the upgrade. Leaves out services that sleep when idle, because their processes may end
+/// at any time.
 fn running(status: &v1::Status, node: &v1::Node) -> BTreeMap<String, u32> {
     let tasks = status
         .services

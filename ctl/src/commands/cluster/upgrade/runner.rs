@@ -36,6 +36,8 @@ pub async fn renew(
 ) -> Result<(), Failure> {
     let mut outdated = Vec::new();
     for desired in desired {
+        // `runner` is the digest of the runner's binary. It is empty if the daemon replaces that
+        // binary itself, so that nothing needs to be done here.
         let runner = program_status(&mut session.client, &desired.node, "").await?.runner;
         if !runner.is_empty() && runner != desired.sha256 {
             outdated.push(desired);
