@@ -89,7 +89,8 @@ async fn feed(
     let sender = input.clone();
     let received = async {
         let received = ProgressBar::default().during("copying", receive(outputs, None)).await;
-        // After a failure, nothing takes the rest of the archive.
+        // If the command has failed, nothing reads the rest of the archive. Close the channel, so
+        // that the sending thread does not block forever.
         input.close();
         received
     };
@@ -143,10 +144,13 @@ fn split_parent(path: &Path) -> Result<(String, String), String> {
     Ok((folder.to_string_lossy().into_owned(), name.to_string_lossy().into_owned()))
 }
 
+/// Returns the command that writes a tar archive of the entry `name` in `folder` to standard
+/// output.
 fn pack(folder: &str, name: &str) -> Vec<String> {
     ["tar", "-cf", "-", "-C", folder, "--", name].map(str::to_owned).into()
 }
 
+/// Returns the command that extracts the entry `name` from standard input to `at`. See `UNPACK`.
 fn unpack(at: &Path, name: &str) -> Vec<String> {
     ["/bin/sh", "-c", UNPACK, "sh", &at.to_string_lossy(), name].map(str::to_owned).into()
 }

@@ -35,6 +35,7 @@ use std::{
 const PIECE_BYTES: usize = 64 << 10;
 /// How many messages may be queued.
 const QUEUE_LENGTH: usize = 4;
+/// The first two bytes of gzip data.
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 
 // The detailed behaviour of `disco cp`:
@@ -61,7 +62,8 @@ enum Operand {
     /// `-`: a tar archive on standard input or output.
     Stream,
     Remote(Holder, String),
-    /// Paths on this machine, each with its name in the archive. A folder comes without its content.
+    /// Paths on this machine, each with its name in the archive. A folder is packed without its
+    /// content.
     LocalFiles(Vec<(PathBuf, PathBuf)>),
 }
 
@@ -69,8 +71,8 @@ impl Operand {
     /// Parses one argument of `disco cp`: `TASK:PATH`, `NAME@volume:PATH`, `NAME@backup:PATH`, `-`,
     /// or a local path.
     ///
-    /// An argument with a colon is still a local path if it begins with `.`, or if it begins with
-    /// `/` and does not name a bind mount with `@volume` or `@backup`.
+    /// An argument with a colon is still a local path if it begins with `.` or `:`. So is one
+    /// without `@volume` or `@backup` that begins with `/`, or has nothing after its first colon.
     fn parse(text: &str) -> Operand {
         let Some((name, path)) = text.split_once(':') else {
             return if text == "-" { Operand::Stream } else { Operand::Local(text.into()) };
@@ -157,8 +159,8 @@ pub async fn files_into_task(
         .await
 }
 
-/// `disco volume export`: writes a volume to a folder or an archive. With `backup`, it exports that
-/// backup instead.
+/// Runs `disco volume export`: writes the volume `name` into the new or empty folder `to`, or with
+/// `-` as a tar archive to standard output. With `backup`, it exports that backup instead.
 pub async fn export(
     session: ClusterSession,
     name: String,
@@ -203,7 +205,8 @@ async fn copy(
 
     let [source, target] = remote_sides(&mut session, &from, &to, &options, what).await?;
 
-    // Open the remote sides. A node of an earlier release needs the fallback that runs `tar`.
+    // Open the remote sides. A node of an earlier release needs the fallback that runs `tar`. The
+    // reading side gets no input, but dropping its sender (`_reading`) would end the request.
     let (_reading, no_input) = async_channel::bounded(1);
     let (pieces, piece_receiver) = async_channel::bounded(QUEUE_LENGTH);
     let mut opened = [None, None];
@@ -406,6 +409,8 @@ fn unpack_locally(
     io::copy(&mut archive, &mut output).and_then(|_| output.flush()).map(|()| 0)
 }
 
+/// Sends the bytes that are written to it as pieces of an archive. Blocks while the channel is
+/// full.
 struct Outgoing(Sender<Input>);
 
 impl Write for Outgoing {
@@ -420,6 +425,7 @@ impl Write for Outgoing {
     }
 }
 
+/// Reads the pieces of an archive from a channel. `is_over` is set once `End` has arrived.
 struct Incoming {
     arriving: Receiver<Input>,
     piece: Cursor<Vec<u8>>,

@@ -15,7 +15,8 @@ use proto::v1::{self, volume_output::Output};
 
 /// How much text is printed at once. A volume may have millions of files.
 const PRINTED_BYTES: usize = 16 << 10;
-/// The end of the year 9999. A file may have any time.
+/// The latest time that is printed, at the end of the year 9999. A file may have any modification
+/// time, so later ones are clamped to this.
 const LAST_MS: u64 = 253_402_128_000_000;
 
 /// Lists the files under `path` in the volume, or in one of its backups if `backup` is given.

@@ -28,13 +28,13 @@ pub(super) enum Holder {
     Backup(String),
 }
 
-/// A path in the cluster.
+/// A path in a task, a volume or a backup, with the request that lists, reads or writes it.
 pub(super) struct Remote {
     base_request: v1::VolumeAsk,
     pub files: v1::FilesAsk,
-    /// The services that use the volume, if it is one.
+    /// The services that use the volume. Empty for a task or a backup.
     pub used_by: Vec<String>,
-    /// What to do if the path does not exist.
+    /// The hint for the user if the path does not exist.
     hint: Option<String>,
 }
 
@@ -164,7 +164,7 @@ pub(super) struct Replies {
 }
 
 impl Replies {
-    /// Returns the next reply. The last one is `Output::LeftOut`.
+    /// Returns the next reply. The last one is `Output::LeftOut`, with the number of skipped files.
     pub(super) async fn next(&mut self) -> Result<Output, Failure> {
         let next = self.stream.message().await;
         self.output_of(next)

@@ -1,4 +1,5 @@
-//! `disco volume backup` and `disco volume restore`: backups of volumes on other nodes.
+//! `disco volume backup` and `disco volume restore`: make and restore the backups of volumes, which
+//! are stored on nodes, in folders or in buckets.
 //!
 //! The cluster does the work, and continues even if this process ends. This process only waits for
 //! the result.
@@ -132,7 +133,8 @@ pub async fn make(
     }
 }
 
-/// The node and the name for the restored volume.
+/// The options of `disco volume restore`. `to` is the node for the restored volume, and `name` its
+/// new name, if the user has chosen them.
 pub struct RestoreTarget<'a> {
     pub to: Option<&'a str>,
     pub name: Option<&'a str>,
@@ -144,6 +146,7 @@ pub struct RestoreTarget<'a> {
 }
 
 impl RestoreTarget<'_> {
+    /// Whether the user has selected a particular backup, by its time or its id.
     pub fn names_backup(&self) -> bool {
         self.at_ms.is_some() || self.snapshot.is_some()
     }
@@ -247,6 +250,8 @@ fn full_name_of(
     status: &v1::Status,
     name: &str,
 ) -> Result<String, Failure> {
+    // The two names differ only if `name` begins with `/`. If both volumes exist, the default
+    // project's volume wins over the bind mount.
     let [full_name, first_project_name] =
         [session.project()?.volume_name(name), session.project()?.full_name(name)];
     let exact = status
@@ -317,7 +322,9 @@ pub fn choose<'a>(
             .ok_or_else(|| no_such_backup(reason));
     }
 
-    // Otherwise take the newest backup, preferring reachable backups of the current data.
+    // Otherwise take the newest backup. Prefer those that are reachable, and then those of the
+    // current data: `of_other_data` means that the volume's data was replaced after the backup. An
+    // empty node id stands for storage outside the nodes, such as a bucket.
     let is_reachable =
         |id: &str| id.is_empty() || status.nodes.iter().any(|node| node.id == id && is_alive(node));
     let newest = backups
@@ -359,6 +366,8 @@ fn failed_jobs<'a>(
     jobs.filter(move |job| job.tasks.iter().any(has_failed)).map(|job| job.name.as_str())
 }
 
+/// Warns about each failed job that uses `volume`. It runs again after a restore, and may damage
+/// the restored data too.
 pub(super) fn warn_of_failed_jobs(out: Out, volume: &v1::Volume, status: &v1::Status) {
     for job in failed_jobs(volume, status) {
         out.say(format!(
@@ -417,6 +426,7 @@ pub async fn restore(
         ));
     }
 
+    // Ask only if the restore replaces existing data. A removed volume has no node.
     if name == volume.name && !volume.node.is_empty() {
         let loss_notice = format!(
             "Later writes to {name} are not in the backup; they are kept on {} as a separate volume",
@@ -633,6 +643,8 @@ fn restored_message(name: &str, node: &v1::Node, restored_backup: &ListedBackup<
     )
 }
 
+/// Whether the node has joined and still reports to the leader. That includes a draining node, and
+/// one that accepts no connections.
 pub fn is_alive(node: &v1::Node) -> bool {
     crate::render::status::is_ready(node) || node.state == "draining"
 }

@@ -42,8 +42,8 @@ const QUEUE_LENGTH: usize = 4;
 const SHOW_EVERY: Duration = Duration::from_millis(200);
 /// The prefix of `from` that marks a Docker volume.
 const DOCKER: &str = "docker:";
-/// An archive without files (POSIX.1-2017, "ustar Interchange Format": it ends with two blocks of
-/// zeros).
+/// A tar archive without files, which is just the two blocks of zeros that end every archive
+/// (POSIX.1-2017, "ustar Interchange Format").
 const NO_FILES: [u8; 1024] = [0; 1024];
 
 /// Fills a new volume `name` on `node` with the files of `from`: a local folder, `docker:VOLUME`,
@@ -277,7 +277,7 @@ async fn is_mounted(session: &mut ClusterSession, name: &str) -> Result<bool, Fa
     Ok(is_declared || volumes.iter().any(|it| it.name == name && !it.used_by.is_empty()))
 }
 
-/// A program that writes an archive.
+/// A child process that writes a tar archive to its standard output. Dropping this value kills it.
 struct Packer {
     program: Child,
     /// Dropping this field removes the Docker image and container that were created for this
@@ -306,8 +306,9 @@ impl Packer {
         Packer::start(tar, Stdio::null(), None)
     }
 
-    /// `docker cp` can read the volumes of a container that has never run. So this function creates
-    /// a container from an empty image, with the volume mounted, but does not start it.
+    /// Starts packing the Docker `volume`. `docker cp` can read the volumes of a container that has
+    /// never run, so this creates a container from an empty image, with the volume mounted, but
+    /// does not start it.
     fn of_docker(volume: &str) -> Result<Packer, ProgramError> {
         // Check first that the volume exists: `docker create` would create a missing one.
         docker(&["volume", "inspect", volume], b"")?;

@@ -27,7 +27,7 @@ pub(super) async fn promote(
     let error_summary = format!("cannot promote volume `{name}` on {node}");
     let node = node_named(status, node)?;
     let Some(mirror) = &volume.mirror else {
-        // `mirrors` is the option in cluster.js.
+        // The message names the option in cluster.js that gives a volume a mirror.
         return Err(Failure::negative(error_summary).because("it has no `mirrors`"));
     };
     // Promotion is only for a volume that needs a user's decision: either no replica may take
@@ -40,9 +40,8 @@ pub(super) async fn promote(
             .hint(format!("`disco volume move {name} NODE` moves it without a loss")));
     }
 
-    // Tell the user which writes may be lost, and ask.
-    // The user may also choose the replica that is the primary already, which overwrites the
-    // mirror's data.
+    // Tell the user which writes may be lost, and ask. The user may also choose the replica that is
+    // already the primary, which overwrites the data of the mirror.
     let keeps_primary = node.id == volume.node;
     let is_lag_known = mirror.behind_since_ms != 0;
     let lost_data = if keeps_primary {

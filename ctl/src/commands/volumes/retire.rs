@@ -65,7 +65,9 @@ pub(in crate::commands) async fn run(
     let status = status_of(&mut session).await?;
 
     // Data that a move has left in the trash is outdated, and needs no warning. Data that a restore
-    // has set aside may be the only copy of later writes.
+    // has set aside may be the only copy of later writes. Both are marked `replaced`, but only the
+    // latter has no deletion time (`deleted_ms` is 0). A cloud `disk` outlives the node, and an
+    // `import` is still arriving.
     let stays_behind = |trashed: &&v1::Volume| {
         trashed.node == node.id
             && trashed.disk.is_none()
@@ -364,6 +366,7 @@ pub(in crate::commands) async fn move_backups(
     }
 }
 
+/// Returns each backup repository with its volume, including those of removed volumes.
 fn repositories(status: &v1::Status) -> impl Iterator<Item = (&v1::Volume, &v1::VolumeCopies)> {
     let volumes = status.volumes.iter().chain(&status.left_copies);
     volumes.flat_map(|volume| volume.copies.iter().map(move |backups| (volume, backups)))

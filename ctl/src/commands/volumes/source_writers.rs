@@ -1,5 +1,6 @@
-//! Finds a program that has a file below a folder open for writing. It compares inodes, because a
-//! container has other paths. Only root sees the programs of other users.
+//! Finds a program that is writing to a file in the folder that `disco volume import` is about to
+//! copy. It compares inodes, because a container sees the files under other paths. Only root sees
+//! the programs of other users.
 
 use std::{
     collections::BTreeMap,
@@ -8,7 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The link of a descriptor has this bit if the file is open for writing (proc_pid_fd(5)).
+/// The permission bit that a link in `/proc/PID/fd` has if its file is open for writing
+/// (proc_pid_fd(5)).
 const WRITES: u32 = 0o200;
 
 /// Returns a process that has a file under `folder` open for writing, like `postgres (process 12)`.
@@ -24,6 +26,7 @@ pub fn find(folder: &Path) -> Option<String> {
             }
         }
     }
+    // Walk the folder, without following symbolic links, and stop at the first of those files.
     let mut pending: Vec<PathBuf> = entries(folder).collect();
     while let Some(path) = pending.pop() {
         let Ok(file) = fs::symlink_metadata(&path) else { continue };

@@ -11,7 +11,8 @@ use disco_core::logic::kinds;
 use disco_model::volumes::{host_paths::PathKind, ties::ConstraintKind};
 use proto::v1::{self, write_request::Op};
 
-/// The status, after the nodes have looked at their bind mounts again.
+/// Makes the nodes examine their bind-mounted folders again, and then returns the status. Commands
+/// that move or delete data use this, so that they do not rely on an outdated report.
 pub async fn fresh_status(client: &mut Client) -> Result<v1::Status, CallError> {
     client.refresh_paths().await?;
     client.status(false).await
@@ -72,7 +73,8 @@ pub fn check_can_leave(
         .hint("run `disco upgrade` first; then bind mounts can move"));
     }
 
-    // Each tie narrows down the nodes that could take the service. At least one must remain.
+    // Each tie narrows down the nodes that could take the service. At least one must remain. A tie
+    // that is not `firm` is only a preference, and one that moves with the volumes is no obstacle.
     for service in &status.services {
         let has_volume =
             volumes::on(status, &node.id).any(|volume| volume.used_by.contains(&service.name));

@@ -84,8 +84,8 @@ pub(super) async fn until_running(
     cause: Cause,
 ) -> Result<(), Failure> {
     let is_failover = cause == Cause::Failover;
-    // `Roll::Stopped` means that a service's rolling update has failed and halted. If that was so
-    // before the move or restore, waiting for the service is pointless, so only warn.
+    // `Roll::Stopped` means that a service's rolling update has failed and halted. If `status`
+    // already shows that, waiting for the service is pointless, so only warn.
     let has_halted_update = |service: &&v1::Service| {
         // After a failover, the restored data may lack a recent schema migration. The cluster then
         // runs that migration again (`catching_up`) and restarts the service, so do wait for it.

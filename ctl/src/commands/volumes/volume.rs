@@ -169,7 +169,8 @@ async fn inspect(mut session: ClusterSession, name: &str) -> Result<Exit, Failur
         .or_else(|| find_trashed(&status.given_up_volumes, &project, name));
     let volume = volume.ok_or_else(|| unknown(&status, name))?;
     // A volume whose name begins with `/` is a folder of the node's machine (a bind mount). The
-    // cluster does not manage such folders, so it does not measure their data.
+    // cluster does not manage such folders, so it does not measure their data. Nor can it measure a
+    // volume whose disk or mirror is not ready (`is_usable`).
     let data = if volume.name.starts_with('/') || !screen::is_usable(volume) {
         None
     } else {
@@ -633,7 +634,8 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         .filter(|backups| !backups.damaged && !backups.of_other_data && is_safe(backups));
 
     // Delete only repositories that are older than an intact backup. If the volume has lost data,
-    // that must be the backup that still has the data.
+    // that must be the backup that still has the data, which was made at `held_ms`. Empty
+    // repositories (`at_ms` is 0) and those with a pending backup (`due`) stay.
     let is_held = screen::backup_before_data_loss(volume).is_some();
     let intact_ms =
         intact.map(|backups| if is_held { backups.held_ms } else { backups.at_ms }).max();
