@@ -106,8 +106,8 @@ pub(in crate::commands) async fn run(
     session.changed(&reply, format!("replaced {}", names.join(", ")))
 }
 
-/// The request to grow to `nodes`. If the cluster's release allows it, the request names the `old`
-/// node, so that the new machine can take its zone.
+/// Returns the request that grows the cluster to `nodes` nodes. If the cluster's release allows it,
+/// the request names the `old` node, so that the new machine can be launched in the same zone.
 fn growth(status: &v1::Status, nodes: u32, old: &v1::Node) -> Op {
     if status.kinds_allowed >= kinds::REPLACED_NODES {
         Op::ScaleToReplace(v1::ScaleToReplace { nodes, node: old.id.clone() })
@@ -251,7 +251,9 @@ async fn replace(
         .ok_or_else(|| Failure::negative("the cluster has launched no machine"))?
         .clone();
 
-    // Check again now that the new machine's folders are known. On a refusal, remove that machine.
+    // Check again, now that the new machine's folders are known. If the old node's data cannot move
+    // there, remove the new machine: drain it, because scaling down terminates a drained node
+    // first.
     if let Err(refusal) = retire::check(session, &status, old, Some(&new_node)).await {
         let drain = v1::NodeDrain { node: new_node.id.clone(), drain: true };
         session.client.write(Op::NodeDrain(drain)).await.context(CANNOT_REPLACE)?;

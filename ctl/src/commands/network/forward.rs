@@ -32,7 +32,7 @@ const AHEAD: usize = 4;
 /// The maximum number of simultaneous connections. Further connections wait until one ends.
 const CONNECTIONS_MAX: usize = 16;
 
-/// What every connection needs.
+/// The target of the forwarding, and what each local connection needs to open its own tunnel there.
 struct Forward {
     context: Context,
     spawner: Spawner,

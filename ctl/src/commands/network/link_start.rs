@@ -47,6 +47,8 @@ pub async fn run(
         if find_service(&target).is_none() {
             let (node, container) = find_container(&containers, &target)
                 .map_err(|reason| refused(reason).hint("`disco list` shows what runs"))?;
+            // The external service is named after the container, with `-` for each dot. That name
+            // must be free, or belong to a service that already represents this container.
             target = target.replace('.', "-");
             if target == name
                 || find_service(&target)
@@ -62,6 +64,7 @@ pub async fn run(
                 external_services.insert(target.clone(), json!({ "external": { "docker": link.target, "node": node.name }, "ports": ports }));
             }
         }
+        // If the link names a port, pass it to the new service in an environment variable.
         link.port.iter().for_each(|port| {
             spec["env"][link_variable(&link.name, "PORT")] = port.to_string().into()
         });

@@ -28,7 +28,8 @@ pub struct ChangedUploads {
     pub service: String,
     pub deployed: ServiceSpec,
     pub uploads: Vec<ChangedUpload>,
-    /// Only `disco restart` compares these, because a secret can only be compared by the cluster.
+    /// The changed files of Compose's `configs` and `secrets`. Only `disco restart` fills this in,
+    /// because only the cluster can compare a secret.
     pub files: Vec<ChangedFile>,
 }
 

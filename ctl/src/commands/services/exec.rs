@@ -284,7 +284,7 @@ pub async fn attach(
 /// Runs a program in a task with an empty stdin, and prints its output.
 ///
 /// # Errors
-/// It cannot run, or has failed.
+/// The program cannot be started, or does not exit with code 0.
 pub async fn without_input(
     mut session: ClusterSession,
     task: &str,
@@ -328,11 +328,11 @@ fn print(output: Output) -> Result<Option<Exit>, Failure> {
     })
 }
 
-/// Sends all of `from` as a program's input. Blocks the calling thread.
+/// Sends all of `from` as a program's input, followed by `Input::End`. Blocks the calling thread.
 ///
 /// # Errors
-/// `from` cannot be read. The input is not ended then, so that the program cannot take a part for
-/// the whole.
+/// `from` cannot be read. `Input::End` is then not sent, so that the program cannot mistake
+/// truncated input for complete input.
 pub fn send_all(mut from: impl Read, to: &Sender<Input>) -> io::Result<()> {
     let mut piece = vec![0; PIECE];
     loop {

@@ -14,8 +14,10 @@ use proto::v1;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
+/// A row of `disco list`: a task or a Docker container. `services` has the task's service, or the
+/// services that represent the container.
 struct Row<'a> {
-    /// A task has no `id`.
+    /// The row's columns. A task is described like a container, with an empty `id`.
     container: v1::DockerContainer,
     node: &'a str,
     services: Vec<&'a v1::Service>,

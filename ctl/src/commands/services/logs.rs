@@ -39,6 +39,7 @@ const CANNOT: &str = "cannot show the logs";
 /// newest printed line. The overlap is needed because a slower node may not have sent all its lines
 /// from that period yet.
 const OVERLAP_MS: u64 = 30_000;
+/// How long to wait before reconnecting after the stream has ended during `-f`.
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long `-f` tolerates a silent connection. It can give up early, because it resumes on a new
 /// connection without losing lines.
@@ -79,6 +80,7 @@ fn logs_request(project: &ProjectName, args: &LogsArgs, now_ms: u64) -> v1::Logs
 /// `disco logs --build`: prints the logs of the project's deploys from git.
 pub async fn of_deploys(mut session: ClusterSession, args: LogsArgs) -> Result<Exit, Failure> {
     let (project, _) = crate::commands::projects::deploy::command::find(&mut session).await?;
+    // The service that deploys a project from git belongs to the cluster's default project.
     session.context.project = Some(ProjectName::FIRST.to_string());
     run(session, LogsArgs { service: service_of(&project), ..args }).await
 }
@@ -90,7 +92,8 @@ pub async fn run(session: ClusterSession, args: LogsArgs) -> Result<Exit, Failur
     run_with(session, args, None).await
 }
 
-/// A log that was requested before its turn to be printed, and the cluster's status at that time.
+/// A log stream that was opened in advance, and the cluster's status at that time. When the logs of
+/// several services are printed one after another, this lets their requests run concurrently.
 pub struct OpenedLog {
     pub status: v1::Status,
     pub stream: Streaming<v1::LogLine>,
@@ -458,6 +461,8 @@ async fn print_all(
     }
 }
 
+/// Formats and buffers log lines. It outlives each stream, so that after a reconnection it knows
+/// which lines and warnings were already printed.
 struct Printer {
     nodes: Vec<v1::Node>,
     /// Whether to begin each line with its time.

@@ -136,6 +136,7 @@ async fn task_from_folder(
 ) -> Result<Option<v1::RunTask>, Failure> {
     let project = session.project()?;
     let out = session.out;
+    // `changes` holds the flags that alter the task, such as `-e` and `--entrypoint`.
     let has_flags = args.changes != Default::default();
     let name = project.short_name(service).into_owned();
     let is_folder_service = project.owns(service) && session.is_about_folder();
@@ -145,6 +146,8 @@ async fn task_from_folder(
 
     group_planning_reads(session);
     let mut draft = session.draft().await?;
+    // `needs` has the dependencies of the service, and is `None` unless it comes from a Compose
+    // file. `-v` and `-p` work by overriding that file, so they require such a service.
     let needs = draft.modules.needs.get(&name).cloned();
     let edits_file = !args.changes.volumes.is_empty() || !args.changes.publish.is_empty();
     if needs.is_none() && edits_file || !is_folder_service {
@@ -164,11 +167,13 @@ async fn task_from_folder(
         return Ok(None);
     }
 
+    // Limit the plan to this service, without its dependencies (`false`).
     draft.choose([name.clone()], false);
     draft.requested_build = args.rebuilds.then(Default::default);
     guards::check_protections(&draft)?;
 
-    // Start the dependencies.
+    // Start the dependencies. `keeps_images` leaves them on their current images, even if a tag now
+    // points to a newer one.
     if let Some(needs) = needs.filter(|needs| !args.no_deps && !needs.after.is_empty()) {
         dependencies_draft.scope.keeps_images = true;
 
@@ -182,6 +187,7 @@ async fn task_from_folder(
     }
 
     group_planning_reads(session);
+    // Plan the service, get any confirmation (`settle`), and upload its images and files.
     let settled = Planner::new(session, draft.clone(), intent).await?.settle(session).await?;
     let sent = settled.send(session).await?;
     let plan = sent.plan();
@@ -200,7 +206,8 @@ async fn task_from_folder(
             .hint("use a `disco` that is as new as the cluster")
     })?;
 
-    // The leader of an earlier release would refuse this change if the login is that of a CI job.
+    // Remove the host name only if the cluster is new enough. An older leader refuses a spec that
+    // differs in this way from the plan if it comes with a deploy certificate, as from a CI job.
     if status.kinds_allowed >= kinds::RUN_HOST_NAMES {
         remove_default_host_name(&mut spec, &draft.modules, &project.short_name(service));
     }

@@ -68,6 +68,8 @@ pub async fn run(global: &GlobalFlags, out: Out, args: &NodeImage) -> Result<Exi
         );
     }
 
+    // Without a cluster.js, there is no project to pack. Write only the keys and the configuration,
+    // for a cluster that starts without services.
     let has_no_options = !args.volunteer && !args.oci && args.architecture.is_none();
     if has_no_options && !Modules::are_there(&context) {
         create(&image_folder)?;

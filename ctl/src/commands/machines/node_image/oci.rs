@@ -46,7 +46,8 @@ fn write_layer(output: &mut File, program: &Path, folder: &Path) -> io::Result<(
     header(output, Path::new("/tmp"), Kind::Folder, 0o1777)?;
     header(output, Path::new(DATA_DIR), Kind::Folder, 0o700)?;
     add(output, Path::new(PROGRAM), program, 0o755)?;
-    // A release is static. A program from `cargo build` needs libraries of this machine.
+    // A release build is statically linked. A binary from `cargo build` needs shared libraries of
+    // this machine, so add those that `ldd` lists.
     let ldd_output = Command::new("ldd")
         .arg(program)
         .output()
@@ -120,6 +121,8 @@ fn add(output: &mut File, name: &Path, source: &Path, mode: u32) -> io::Result<(
     if !source.is_dir() {
         return add_bytes(output, name, File::open(source)?, source.metadata()?.len(), mode);
     }
+    // `mode` is meant for files. A folder also needs the owner's execute bit, so that it can be
+    // entered.
     header(output, name, Kind::Folder, mode | 0o100)?;
     let mut entries = fs::read_dir(source)?
         .map(|entry| Ok(entry?.file_name()))

@@ -29,7 +29,7 @@ use std::{
     pin::Pin,
 };
 
-/// The modules, and what they declare in a new cluster.
+/// The project's scripts, and what they declare when they run against a new, empty cluster.
 pub struct EvaluatedProject {
     /// The cluster's name.
     pub name: String,
@@ -80,6 +80,7 @@ impl EvaluatedProject {
         Ok(dry_run)
     }
 
+    /// Returns the address at which new machines look for the cluster, if cluster.js sets `seeds`.
     pub fn seeds(&self) -> Option<String> {
         self.declared
             .declaration
@@ -252,6 +253,7 @@ fn plan_file_uploads(declaration: &Declaration) -> v1::PlanReply {
     }
 }
 
+/// Answers the script's queries as a cluster without nodes and services would.
 struct EmptyCluster;
 
 impl HostOps for EmptyCluster {
