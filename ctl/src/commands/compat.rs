@@ -1,5 +1,6 @@
-//! Notices that a cluster has finished its upgrade from 69c97c8. From then on, the folder accepts
-//! no manager of that release (`cluster/client/compat.rs`).
+//! Notices that a cluster has finished its upgrade from the old release 69c97c8, whose certificates
+//! do not say which nodes are managers. From then on, the folder accepts no manager of that release
+//! (`cluster/client/compat.rs`).
 
 use crate::{cluster::client::Client, folder::context::Context, terminal::message::Failure};
 use proto::v1::{self, read_reply, read_request};
@@ -14,8 +15,9 @@ pub async fn notice_upgrade(context: &Context, client: &mut Client) -> Result<()
     if context.is_upgraded() {
         return Ok(());
     }
-    // A stale answer is enough, because a cluster never gives up its list. 69c97c8 refuses the
-    // query.
+    // A stale answer is enough, because a cluster that has a list of administrators always keeps
+    // it. Release 69c97c8 refuses the query, and a cluster whose upgrade is not finished reports
+    // `u64::MAX`.
     match client.read(true, read_request::Query::Admins(v1::AdminList {})).await {
         Ok(read_reply::Result::Admins(admins)) if admins.unlisted_until_ms != u64::MAX => {
             client.refuse_older();

@@ -58,7 +58,9 @@ pub fn check_local_flag(global: &GlobalFlags, command: &Command) -> Result<(), F
     Err(Failure::error("--local cannot be used with this command").hint(hint))
 }
 
-/// How a command that makes no plan affects the record of the files that a `--local` run writes.
+/// What a command does to the tracking of the files that services write into the project folder
+/// during `disco --local up`. The path is that folder. Commands that deploy, such as `up`, start
+/// the tracking themselves.
 pub enum LocalRunStep {
     Resumes(PathBuf),
     Ends(PathBuf),
@@ -102,6 +104,7 @@ impl LocalRunStep {
         }
     }
 
+    /// Resumes the tracking if the command may start services. Call this before the command runs.
     pub fn before(&self) -> Result<(), Failure> {
         if let LocalRunStep::Resumes(folder) = self {
             local_run::begin(folder, &[])
@@ -110,6 +113,7 @@ impl LocalRunStep {
         }
     }
 
+    /// Ends the tracking if the command has stopped all services. Call this after it has succeeded.
     pub fn after(&self) -> Result<(), Failure> {
         if let LocalRunStep::Ends(folder) = self { local_run::end(folder) } else { Ok(()) }
     }

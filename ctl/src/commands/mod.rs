@@ -103,6 +103,8 @@ async fn dispatch(
             projects::add::docker_run::run(global, out, &docker_run)
         }
         Command::Add { files, eject, .. } => projects::add::run(global, out, &files, eject),
+        // With `--local`, or in a folder that runs on this machine's shared node, there are no
+        // machines to set up, so `bootstrap` acts like `up -d`.
         Command::Bootstrap { yes, .. } if global.local || Context::new(global)?.node.is_some() => {
             projects::everyday::up::run(
                 global,
@@ -121,6 +123,9 @@ async fn dispatch(
             if let Ok(mut session) = session() {
                 projects::from_docker::warn_of_older_data(&mut session).await;
             }
+            // A folder that runs on this machine's shared node removes its projects from there, and
+            // the node too if nothing else uses it. For any other folder the list is empty, and its
+            // cluster is destroyed.
             match &projects::destroy_projects::of(&Context::new(global)?)[..] {
                 [] => cluster::destroy::run(global, out, spawner, yes).await,
                 projects => {
@@ -150,6 +155,8 @@ async fn dispatch(
         Command::Image(command) => services::image::run(session()?, command).await,
         Command::Volume(command @ crate::args::table::VolumeCommand::Import { .. }) => {
             let context = Context::new(global)?;
+            // A Compose folder may import a volume before its first `disco up`, so start this
+            // machine's shared node if necessary.
             if context.uses_shared_node() && context.call.directory.is_some() {
                 let files = Default::default();
                 projects::everyday::prepare::cluster(global, out, spawner, files, false).await?;

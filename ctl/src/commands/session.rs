@@ -65,6 +65,7 @@ impl ClusterSession {
         variables::modules(&mut self.client, &self.context, &project).await
     }
 
+    /// Reads the folder's modules as a `Draft`, which a command can adjust before it deploys them.
     pub async fn draft(&mut self) -> Result<Draft, Failure> {
         self.modules().await.map(Draft::new)
     }
@@ -93,6 +94,8 @@ impl ClusterSession {
     pub fn is_about_folder(&self) -> bool {
         let mut folder = self.context.clone();
         folder.project = None;
+        // A project that Compose's `-f` or `-p` selects counts as the folder's own. Otherwise
+        // compare with the project that the folder would have without `--project`.
         self.context.call.flags.has_file_or_name_flags() && self.context.call.project.is_some()
             || modules::project(&folder) == self.project()
     }
@@ -122,6 +125,7 @@ impl ClusterSession {
             .rsplit_once('.')
             .filter(|(_, number)| number.parse::<u64>().is_ok())
             .map_or(typed, |(service, _)| service);
+        // A `container_name` may itself end in a dot and a number, so keep such a name whole.
         let service = if declared.service_of_container(typed).is_some() { typed } else { service };
 
         // Collect the Compose services that the name could refer to.
@@ -133,7 +137,10 @@ impl ClusterSession {
             candidates.map(|(name, _)| name).chain(declared.service_of_container(service));
         let candidates: Vec<&str> = candidates.map(String::as_str).collect();
 
-        // Without the project's Compose files, infer the stack from the deployed services.
+        // Without the project's Compose files, infer the stack from the deployed services. A name
+        // with `/`, like `prod/web`, names its project explicitly, so this folder's files are not
+        // used for it. Below, `typed[service.len()..]` is the task's number with its dot, if there
+        // is one.
         let full_name = project.full_name(service);
         let lacks_files = typed.contains('/') || declared.stack_services.is_empty();
         if lacks_files && !ProjectName::from_full_name(&full_name).is_first() {
@@ -242,8 +249,9 @@ impl ClusterSession {
         }
     }
 
-    /// Stores the digest of the modules that this folder has most recently sent. Best effort: an
-    /// error here is only a warning.
+    /// Records in the folder what it has just deployed: the digest of the modules, the state of
+    /// their variables, and the fingerprints of the uploaded files. Later commands compare against
+    /// these. An error here is only a warning.
     pub fn note_pushed(&self, draft: &Draft) {
         let modules = &draft.modules;
         if self.context.socket.is_none()
