@@ -17,8 +17,9 @@ use disco_model::{
     },
 };
 
-/// The defaults of `region` and `key`.
+/// The default of the backup option `region`.
 const DEFAULT_REGION: &str = "us-east-1";
+/// The name of the secret with the bucket's credentials, unless the option `key` names another.
 const DEFAULT_KEY_SECRET: &str = "s3";
 /// The value of `to` for the cluster's own bucket at AWS.
 const CLUSTER_BUCKET: &str = "s3";
@@ -113,7 +114,8 @@ fn add_volume(
     Ok(())
 }
 
-/// Whether the name is that of a bind mount, or of a folder beside cluster.js.
+/// Returns whether `name` is a path rather than a volume's name: an absolute path on a node, or a
+/// path like `./data` in the folder of cluster.js.
 fn is_path(name: &str) -> bool {
     name.starts_with('/') || name.starts_with("./")
 }
@@ -194,7 +196,7 @@ fn read_backup_target(options: &Value) -> Result<BackupOptions, String> {
 
     let mut backups = BackupOptions::default();
     match fields.read("to", text)?.as_deref() {
-        // The caller fills in the cluster's own bucket.
+        // For `to: "s3"`, the caller sets `bucket` to the cluster's own bucket.
         None | Some(CLUSTER_BUCKET) => {}
         Some("node") => backups.stays_on_nodes = Some(true),
         Some(folder) if folder.starts_with('/') => {

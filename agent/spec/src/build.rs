@@ -36,17 +36,17 @@ const BYTES_MAX: usize = 64 * 1024;
 pub struct BuildSpec {
     /// A folder, or the address of a Git repository.
     pub context: String,
-    /// Relative to `context`.
+    /// The path of the Dockerfile, relative to `context`.
     pub dockerfile: Option<String>,
     /// The text of the Dockerfile.
     pub inline: Option<String>,
     pub target: Option<String>,
     pub args: BTreeMap<String, BuildValue>,
-    /// For `RUN --mount=type=secret`.
+    /// The secrets that `RUN --mount=type=secret` can mount, by their ids.
     pub secrets: BTreeMap<String, BuildValue>,
     /// Further contexts by name: folders, or addresses like `docker-image://alpine`.
     pub contexts: BTreeMap<String, String>,
-    /// For `RUN --mount=type=ssh`: `default`, or `NAME=PATH`.
+    /// The SSH agents or keys for `RUN --mount=type=ssh`, each as `default` or `NAME=PATH`.
     pub ssh: Vec<String>,
     pub hosts: BTreeMap<String, String>,
     pub network: Option<String>,
@@ -69,7 +69,8 @@ pub enum BuildValue {
 }
 
 impl BuildSpec {
-    /// Whether a context is an address, which the builder fetches, rather than a folder.
+    /// Returns whether a build context is a URL or a Git address like `git@host:repo`, rather than
+    /// a local folder.
     pub fn is_address(context: &str) -> bool {
         context.contains("://") || context.starts_with("git@")
     }

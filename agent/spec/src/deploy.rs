@@ -233,7 +233,7 @@ fn read_deploy_source(project: ProjectName, fields: &Fields) -> Result<DeploySou
         public: fields.read("public", public_name)?,
         // Which branches get a temporary deployment of their own. The caller sets this.
         previews: None,
-        // Set only in such a temporary deployment, by the cluster.
+        // The cluster sets this only when it deploys one such branch.
         preview: None,
         build_args: fields.read("build_args", string_list)?,
         // Host names, paths or volumes that both production and staging may use.

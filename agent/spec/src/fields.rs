@@ -220,8 +220,8 @@ pub(crate) fn container_path(at: &str, path: &str) -> Result<String, String> {
     }
 }
 
-/// Normalizes a path: both `web/` and `./web` become `./web`. `None`: it is not a valid path inside
-/// the folder of cluster.js.
+/// Normalizes a path: both `web/` and `./web` become `./web`. Returns `None` if it is not a valid
+/// path inside the folder of cluster.js.
 pub(crate) fn normalize_relative_path(path: &str) -> Option<String> {
     let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     let good = !path.is_empty()

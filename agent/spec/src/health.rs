@@ -19,8 +19,8 @@ const ADVICE_FOR_UNSUPPORTED_FIELDS: &[(&str, &str)] =
     &[("script", "use `health.command`, or check in every() and call the service's restart()")];
 /// The largest allowed value of `failures`. A higher value is assumed to be a mistake.
 const FAILURES_MAX: u32 = 10_000;
-/// The shortest allowed interval between checks. There is a minimum because each `command` check
-/// starts a process.
+/// The shortest allowed interval between checks, and also the shortest timeout. The interval has a
+/// minimum because each `command` check starts a process.
 const EVERY_MS_MIN: u64 = 100;
 const CHECKS: &[&str] = &["command", "http", "tcp"];
 const PATH_BYTES_MAX: usize = 1_024;

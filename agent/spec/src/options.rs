@@ -1,4 +1,4 @@
-//! The table of a service's options. A new option begins with a row here.
+//! The table of all options that a service can have. To add an option, first add a row here.
 //!
 //! The test `every_option_is_complete` of `disco-compose` then names each other place that lacks
 //! the option.
@@ -11,7 +11,7 @@ pub struct ServiceOption {
     /// Whether only a service with `image` or `build` may have the option.
     pub needs_image: bool,
     pub scalars: ScalarKind,
-    /// A value that is not the default, as JSON.
+    /// An example value for the option, as JSON. It must differ from the default.
     pub example: &'static str,
 }
 
@@ -21,9 +21,11 @@ pub struct ServiceOption {
 pub enum ScalarKind {
     /// `1` is a number, and `true` a boolean.
     Typed,
+    /// Like `Typed`, but text that contains a Compose variable's value is stored as a secret.
     TypedOrSecret,
     /// `1` is the text "1".
     Text,
+    /// Like `Text`, but text that contains a Compose variable's value is stored as a secret.
     TextOrSecret,
 }
 
@@ -95,10 +97,12 @@ pub const SERVICE_OPTIONS: &[ServiceOption] = &[
     container("compose", Typed, "true"),
 ];
 
+/// Describes an option that any service may have.
 const fn any(name: &'static str, scalars: ScalarKind, example: &'static str) -> ServiceOption {
     ServiceOption { name, needs_image: false, scalars, example }
 }
 
+/// Describes an option that only a service with an image may have.
 const fn container(
     name: &'static str,
     scalars: ScalarKind,

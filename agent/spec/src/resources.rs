@@ -10,6 +10,7 @@ use disco_model::services::{
 
 const CPUS_MAX: f64 = 1024.0;
 
+/// Reads the limits `memory` and `cpus`, and the reservations in `reserve`, into `spec`.
 pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.memory = fields.read("memory", size)?;
     spec.cpus_milli = fields.read("cpus", cpus)?;
@@ -37,6 +38,7 @@ pub(crate) fn size(at: &str, value: &Value) -> Result<u64, String> {
     })
 }
 
+/// Reads `swap`, the most swap space that a container may use: a size, 0 or `"unlimited"`.
 pub(crate) fn swap(at: &str, value: &Value) -> Result<SwapLimit, String> {
     if value == "unlimited" {
         return Ok(SwapLimit::Unlimited);

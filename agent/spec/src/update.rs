@@ -10,8 +10,9 @@ use disco_model::{
     },
 };
 
-/// Reads `update` into `spec`. Call this after `health` has been read, because by default a failed
-/// update is rolled back only if the service declares a health check.
+/// Reads `update` into `spec`. Call this after `health` has been read, because `update.rollback`
+/// defaults to whether the service declares a health check. `ServiceSpec::rolls_back_on_failure`
+/// also turns rollback on by default for a service with `public` or `update.before`.
 pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let health_check = spec.health.as_ref().and_then(|health| health.check.as_ref());
     spec.update.rollback = health_check.is_some_and(|check| *check != HealthCheck::Off);
@@ -46,7 +47,7 @@ fn read_strategy(update: &Fields, defaults: &UpdateSpec) -> Result<UpdateSpec, S
         written_start_first: explicit_start_first,
         // With volumes, an explicit `start-first` also lets the old and the new task write to the
         // same data. The image may add volumes later, so set both fields for now. The cluster keeps
-        // `shares_data` if the service has volumes, and otherwise `written_start_first`.
+        // `shares_data` if the service is stateful, and otherwise `written_start_first`.
         shares_data: explicit_start_first,
     })
 }

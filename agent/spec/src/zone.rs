@@ -102,9 +102,9 @@ fn posix_rule(file: &[u8]) -> Option<&str> {
     str::from_utf8(last_line).ok()
 }
 
-/// Lists a time zone's offsets from UTC during a fixed period, from `PERIOD_START_S` to `PERIOD_END_S`. The
-/// first entry is the offset at the start, and each later entry is a change, such as to summer
-/// time.
+/// Lists a time zone's offsets from UTC during a fixed period, from `PERIOD_START_S` to
+/// `PERIOD_END_S`. The first entry is the offset at the start, and each later entry is a change,
+/// such as to summer time.
 fn clock_changes(zone: &TimeZone) -> Vec<ClockChange> {
     let change = |at: Timestamp, offset: Offset| ClockChange {
         minute: at.as_second() / 60,

@@ -288,6 +288,8 @@ fn own_domain(at: &str, value: &Value) -> Result<String, String> {
     domain(at, text(at, value)?, OWN_DOMAIN_BYTES_MAX)
 }
 
+/// Validates an entry of `dns` for a container outside the host's network. Refuses loopback
+/// addresses, because the node sends the container's DNS queries and would ask itself.
 fn non_loopback_dns_server(at: &str, text: String) -> Result<String, String> {
     let server = address(at, text)?;
     if server.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()) {
@@ -299,6 +301,7 @@ fn non_loopback_dns_server(at: &str, text: String) -> Result<String, String> {
     Ok(server)
 }
 
+/// Validates a domain name of at most `bytes_max` bytes, which may end with a dot.
 fn domain(at: &str, name: String, bytes_max: usize) -> Result<String, String> {
     if name.len() <= bytes_max
         && name.strip_suffix('.').unwrap_or(&name).split('.').all(|label| is_word(label, "-_"))
@@ -321,8 +324,8 @@ fn resolver_option(at: &str, option: String) -> Result<String, String> {
     ))
 }
 
-/// Returns whether the text is made of ASCII letters, digits and `signs`, and is neither empty nor
-/// longer than a domain name.
+/// Returns whether the text is made of ASCII letters, digits and the characters in `signs`, and is
+/// neither empty nor longer than a domain name.
 fn is_word(text: &str, signs: &str) -> bool {
     (1..=DOMAIN_BYTES_MAX).contains(&text.len())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c))

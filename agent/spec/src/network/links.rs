@@ -22,7 +22,8 @@ use disco_model::{
 /// The fields that an external service cannot have, because it runs nothing.
 const FIELDS_FOR_RUNNING_TASKS: [&str; 5] = ["command", "image", "build", "replicas", "links"];
 
-/// Reads `links` and `external` into `spec`. Call this after `ports` has been read.
+/// Reads `links` and `external` into `spec`. An external service gets zero replicas. Call this
+/// after `ports` and `replicas` have been read.
 pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.links = fields.read("links", links)?.filter(|links| !links.is_empty());
     match fields.get("external") {
@@ -97,8 +98,8 @@ fn links(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
     Ok(links)
 }
 
-/// Returns whether `name` is valid, with or without a project: `db`, `blog/db` or `/db`. `is_short`
-/// validates the part after the project.
+/// Returns whether `name` is valid, with or without a project: `db`, `blog/db` or `/db`. The
+/// callback `is_short` validates the name without the project, here `db`.
 pub(crate) fn is_valid_with_optional_project(name: &str, is_short: fn(&str) -> bool) -> bool {
     match name.split_once('/') {
         Some((project, short)) => ProjectName::parse(project).is_some() && is_short(short),

@@ -144,7 +144,7 @@ fn port(at: &str, value: &Value) -> Result<PortSpec, String> {
     Ok(PortSpec {
         // `private` and `mode` restrict on which nodes and addresses the port is open.
         scope: read_scope(at, &fields)?,
-        // The IP address of the public port.
+        // The node's IP address at which the public port is opened.
         at: fields.read("at", listen_address)?,
         port: fields.read("port", port_number)?.ok_or_else(|| format!("`{at}.port` is missing"))?,
         public: fields.read("public", port_number)?,
@@ -178,6 +178,7 @@ fn read_scope(at: &str, fields: &Fields) -> Result<Option<PortScope>, String> {
     }
 }
 
+/// Reads a port's `at`: one IP address of the node, or the wildcard `0.0.0.0` or `::`.
 fn listen_address(at: &str, value: &Value) -> Result<String, String> {
     let text = text(at, value)?;
     if ["0.0.0.0", "::"].contains(&text.as_str()) { Ok(text) } else { address(at, text) }
