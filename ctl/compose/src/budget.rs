@@ -1,17 +1,18 @@
 //! Limits the memory and time spent on reading one stack.
 //!
-//! A few lines can stand for gigabytes: aliases, variables and `include` all multiply. A limit for
-//! each would still multiply with the others, so they all draw on one budget, before they do the
-//! work.
+//! Aliases, variables and `include` can each expand a few lines into gigabytes, and their effects
+//! multiply. Separate limits would multiply too, so every costly step is charged to one shared
+//! budget before it runs.
 
 use std::cell::Cell;
 
 const BYTES_MAX: usize = 32 << 20;
 /// The most entries of a list or a map, and the most variables of a file.
 pub(crate) const ENTRIES_MAX: usize = 4_096;
-/// What a value costs besides its text.
+/// The fixed number of bytes that is charged for each value, in addition to its text.
 pub(crate) const VALUE_BYTES: usize = 128;
 
+/// Counts the work done while reading one stack. Memory and time are both measured in bytes.
 #[derive(Debug, Default)]
 pub(crate) struct SizeBudget {
     spent: Cell<usize>,

@@ -1,4 +1,5 @@
-//! `disco config`: a stack's files as one document, with their variables replaced.
+//! Builds the output of `disco config`: a stack's files merged into one document, with their
+//! variables expanded.
 
 use super::{
     scalar,
@@ -7,7 +8,7 @@ use super::{
 use serde_json::{Value as Json, json};
 use std::fmt::Write as _;
 
-/// Compose has only texts below these.
+/// The fields in which Compose treats every value as a string, even an unquoted number.
 const TEXTS: [&str; 6] = ["environment", "labels", "args", "command", "entrypoint", "user"];
 
 /// Builds the document that `disco config` prints from `top`, the merged top-level map of the stack
@@ -51,6 +52,7 @@ fn json_of(node: &Node, is_text: bool) -> Json {
     }
 }
 
+/// Formats `document` as block-style YAML.
 pub fn yaml(document: &Json) -> String {
     let mut text = String::new();
     write(&mut text, document, 0);

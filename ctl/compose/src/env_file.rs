@@ -26,7 +26,8 @@ pub fn read_env_file(text: &str) -> Result<BTreeMap<String, String>, String> {
         .read(text.trim_start_matches('\u{feff}'), Syntax::Normal)
         .map_err(|number_and_reason| format!("line {number_and_reason}"))?;
     let values: BTreeMap<String, String> = assignments.into_iter().collect();
-    // The name may be a part of a password, so it is not shown.
+    // Refuse a `$NAME` that the file does not set. The name may be part of a password, so the error
+    // does not show it.
     if referenced.take().iter().any(|name| !values.contains_key(name)) {
         return Err("a value has a `$` that does not refer to a variable of the file: put the \
             value in single quotes"
@@ -35,7 +36,7 @@ pub fn read_env_file(text: &str) -> Result<BTreeMap<String, String>, String> {
     Ok(values)
 }
 
-/// The value of `$NAME`, given the name and the value that earlier lines have set.
+/// A callback that resolves `$NAME`. It gets the name, and the value from earlier lines, if any.
 type Lookup<'a> = &'a dyn Fn(&str, Option<&str>) -> Option<String>;
 
 /// How the values in an env file are written.
@@ -47,11 +48,11 @@ pub(crate) enum Syntax {
     Raw,
 }
 
-/// Reads one file, or several in a row.
+/// A parser for one or more env files. A later file can refer to the variables of earlier ones.
 pub(crate) struct EnvFiles<'a> {
     lookup: Lookup<'a>,
     budget: &'a SizeBudget,
-    /// What the files have set so far.
+    /// The variables that the files have set so far.
     pub values: BTreeMap<String, String>,
 }
 
@@ -146,6 +147,8 @@ impl<'a> EnvFiles<'a> {
     }
 }
 
+/// Parses the first line of `text` in Compose's `format: raw`. Returns the name, everything after
+/// the first `=` (`None` for a name alone), and the remaining text.
 fn raw_statement(text: &str) -> (&str, Option<String>, &str) {
     let (line, after) = first_line(text);
     match line.split_once('=') {

@@ -14,7 +14,7 @@ const NO: [&str; 5] = ["false", "no", "n", "off", "0"];
 pub(crate) struct Pair {
     pub name: String,
     pub place: FilePosition,
-    /// `None`: there is only a name.
+    /// `None` if the entry has only a name.
     pub value: Option<Text>,
 }
 
@@ -30,7 +30,8 @@ impl Node {
         Ok(self.text()?.text.clone())
     }
 
-    /// The items of a list, or a single text.
+    /// Reads a field that may be a list of strings or a single string. Returns each string with its
+    /// position in the file. Null gives an empty list.
     pub(crate) fn texts(&self) -> Result<Vec<(&FilePosition, &Text)>, String> {
         match &self.value {
             Value::List(items) => {
@@ -154,8 +155,9 @@ impl Node {
             .ok_or_else(|| self.place.error(format!("`{text}` is not a size like `64m` or `1gb`")))
     }
 
-    /// A command line: a list of words, or a string that is split into words. Also returns the
-    /// operator, like `&`, at which the string ends for Compose.
+    /// Reads a command line, which is a list of words or a string that is split into words. Compose
+    /// cuts such a string off at an unquoted shell operator like `&`; that operator is returned
+    /// too.
     pub(crate) fn words(&self) -> Result<(Vec<Text>, Option<char>), String> {
         let Value::Text(line) = &self.value else {
             return Ok((self.texts()?.into_iter().map(|(_, text)| text.clone()).collect(), None));
@@ -163,8 +165,8 @@ impl Node {
         shell_words(line).ok_or_else(|| self.place.error("a quote is not closed"))
     }
 
-    /// `external: true`, or the old form `external: { name: proxy }`. Returns whether it is
-    /// external, and that name.
+    /// Reads the field `external` of a volume, network or secret: a boolean, or the old form
+    /// `external: { name: proxy }`. Returns whether it is external, and the name from the old form.
     pub(crate) fn external(&self) -> Result<(bool, Option<String>), String> {
         match &self.value {
             Value::Map(map) => Ok((true, map.get("name").map(Node::string).transpose()?)),

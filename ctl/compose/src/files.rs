@@ -3,21 +3,25 @@
 use super::{budget::SizeBudget, notes::Warnings};
 use std::{cell::RefCell, collections::BTreeMap, io, path::Path};
 
-/// What it costs to open a file. A stack can open a few thousand.
+/// The bytes charged to the size budget for opening a file. This limits a stack to a few thousand
+/// files.
 const FILE_BYTES: usize = 8 << 10;
-/// Parsing a byte takes longer than copying it.
+/// The bytes charged to the size budget for each byte of a file, because parsing costs more than
+/// copying.
 const BYTES_A_BYTE: usize = 4;
 
 /// Reads a file, or refuses it. Tests supply a function that reads from memory instead of the disk.
 pub type ReadFile<'a> = &'a dyn Fn(&Path) -> io::Result<Vec<u8>>;
 
+/// Reads the files of one stack, charges them to its size budget, and records which were read.
 pub(crate) struct Files<'a> {
     /// The absolute path of the project folder.
     pub project: &'a Path,
     pub read: ReadFile<'a>,
     pub budget: &'a SizeBudget,
     pub notes: &'a Warnings,
-    /// See `Stack::sources`.
+    /// The files read so far, by name. The text is included only for files that are not meant to
+    /// hold secrets.
     pub sources: RefCell<BTreeMap<String, Option<String>>>,
 }
 

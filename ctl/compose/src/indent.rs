@@ -3,7 +3,7 @@
 //! YAML 1.2 requires these lines to be indented further than their key. Compose does not, so many
 //! files have the `]` directly under the key.
 
-/// A line gets at most this many spaces, so that the text stays small.
+/// The most spaces that are added to a line, so that a crafted file cannot grow enormously.
 const SPACES_MAX: usize = 32;
 
 /// Indents the continuation lines of YAML values that begin with a bracket or a quote. Compose

@@ -65,21 +65,23 @@ use traefik::Traefik;
 use variables::Variables;
 use yaml::{Entry, Map, Node, Value};
 
-/// What a Compose file declares.
+/// The result of converting a Compose file: its services, volumes, secrets and warnings.
 ///
 /// A stack `blog` with the service `db` declares the service `blog-db`. The other services of the
 /// stack reach it under the name `db`.
 ///
 /// # Details
 ///
-/// For a lone Dockerfile, the port is the first TCP port in `EXPOSE` of the last stage, or of the
-/// stage that it is made from. `EXPOSE $PORT` follows `ARG`, `ENV` and `.env`. Without `EXPOSE`,
-/// `public` uses the base image's lowest port, and the apply fails if there is none.
+/// If the stack is generated from a Dockerfile, its port is the first TCP port in `EXPOSE` of the
+/// last stage, or of the stage that it is based on. `EXPOSE $PORT` follows `ARG`, `ENV` and `.env`.
+/// Without `EXPOSE`, `public` uses the base image's lowest port, and the apply fails if there is
+/// none.
 ///
-/// A name of more than 64 bytes is shortened, and ends with a digest. The folder names the stack
-/// only if the file is `compose.yaml` or `docker-compose.yml`. An import without `name` ignores
-/// `COMPOSE_PROJECT_NAME`, with a warning. Two stacks whose volume names collide are refused,
-/// unless the volume is `external`.
+/// A service's or volume's name of more than 64 bytes is shortened, and ends with a digest. By
+/// default, the stack is named after its folder if the file has a standard name like
+/// `compose.yaml`, and otherwise after the file. If the import has no `name`,
+/// `COMPOSE_PROJECT_NAME` does not name the stack, and causes a warning. Two stacks whose volume
+/// names collide are refused, unless the volume is `external`.
 ///
 /// - Files of `secrets` and `configs` may be binary. An empty folder that is a named volume
 ///   (`o: bind`) gets the image's files.
@@ -105,57 +107,66 @@ use yaml::{Entry, Map, Node, Value};
 #[derive(Clone, Debug, PartialEq)]
 pub struct Stack {
     pub name: String,
-    /// The path inside the project folder.
+    /// The path of the Compose file, relative to the project folder.
     pub file: String,
     /// Each service's name in the project, and its declaration in the form that `cluster.service`
     /// expects.
     pub services: Vec<(String, Options<String, Json>)>,
-    /// The names in the project of the services whose profiles are not active.
+    /// The project-wide names, like `blog-db`, of the services whose profiles are not active.
     pub inactive: Vec<String>,
     /// The names of all profiles.
     pub profiles: BTreeSet<String>,
-    /// See `config::document`.
+    /// The merged Compose files with their variables expanded, as `disco config` prints them.
     pub document: Json,
-    /// See `Scope`.
+    /// The networks that services of other projects may join too.
     pub shared_networks: BTreeSet<String>,
+    /// The volumes that other projects may use too.
     pub shared_volumes: BTreeSet<String>,
-    /// The options of `cluster.volume()` that volumes have in their `x-disco`, by their names.
+    /// The options for `cluster.volume()` from the volumes' `x-disco` fields. Each key is a
+    /// volume's name, or a pattern like `blog-db:*` for the defaults from the top-level
+    /// `x-disco.volumes`.
     pub volumes: Options<String, Json>,
+    /// For each service, the JSON from which Disco's Docker API describes its containers.
     pub descriptions: BTreeMap<String, String>,
     /// The services' images, including those of services in inactive profiles.
     pub images: Vec<ServiceImage>,
     /// Maps the names that Docker would give to containers to their services in the project.
     pub container_names: BTreeMap<String, String>,
+    /// The rules of `develop.watch`, for `disco up --watch`.
     pub watched: Vec<WatchRule>,
     pub anonymous_volumes: Vec<AnonymousVolume>,
-    /// Whether a service has a `restart` with which Docker starts it at boot.
+    /// Whether a service has `restart: always` or `unless-stopped`, with which Docker starts it at
+    /// boot.
     pub restarts: bool,
     pub runs_traefik: bool,
-    /// See `ReadOptions::ingress_has_port_80`.
+    /// Whether Disco's reverse proxy (the ingress) gets port 80, even if a service publishes it.
     pub ingress_has_port_80: bool,
-    /// For services without ports: the port that visitors reach if `cluster.stack()` adds `public`.
+    /// For each service that publishes no port, its only TCP port in `expose`. Requests go to that
+    /// port if the script's `cluster.stack()` makes the service `public`.
     pub exposed: BTreeMap<String, u16>,
-    /// The services whose labels lead to the port of their image.
+    /// The services whose Traefik labels are converted although the file names no port for them.
+    /// Their routes use the port that the image exposes.
     pub at_port_of_image: BTreeSet<String>,
-    /// The volumes of the section `volumes` that no other stack can mean: those without `external`
-    /// and `name`.
+    /// The project-wide names of the top-level volumes that have neither `external` nor `name`, and
+    /// so belong to this stack alone.
     pub private_volumes: Vec<String>,
     /// Maps the name of each secret to its value. The declarations contain only the names of the
     /// secrets.
     pub secrets: BTreeMap<String, Vec<u8>>,
-    /// Where the variables are in these secrets.
+    /// For each secret, the byte ranges in its value that came from variables.
     pub uses: BTreeMap<String, Vec<VariableUse>>,
+    /// The variables that the stack uses, and how they compare with those that the cluster stores.
     pub variables: Findings,
-    /// The private values that builds need, by the names that `{ env: NAME }` has in the
-    /// declarations. They stay on this machine.
+    /// The values from variables that builds need, which may be confidential. The declarations
+    /// refer to each by its key, as `{ env: KEY }`, and do not contain the value.
     pub build_values: BTreeMap<String, String>,
     /// The file and line of each mount of a path in the project folder, by that path.
     pub mounts: BTreeMap<String, String>,
     pub mounted_files: Vec<MountedFile>,
     /// Warnings about the parts of the file that have no effect in Disco.
     pub warnings: Vec<String>,
-    /// The protections that services ask for and Disco cannot give: the name of the service, and a
-    /// message.
+    /// The security settings that services ask for and Disco cannot enforce, such as a custom
+    /// seccomp profile. Each item has the service's name and a message.
     pub unprotected: Vec<(String, String)>,
     /// The files that were read, by their paths in the project folder. Only the Compose files and
     /// `configs` in that folder have their text: the others hold variables and secrets.
@@ -168,7 +179,8 @@ pub struct Stack {
 }
 
 impl Stack {
-    /// The volumes that belong to this stack alone: their names begin with the name of the stack.
+    /// Returns the mounted volumes whose names begin with this stack's name and `-`. A volume
+    /// appears once for each mount.
     pub fn own_volumes(&self) -> impl Iterator<Item = &str> {
         let mounts = self.services.iter().flat_map(|(_, options)| mounts_of(options));
         let sources = mounts.map(|(source, _)| source);
@@ -193,7 +205,8 @@ fn private_volumes(top: &Map, stack: &str) -> Vec<String> {
         .collect()
 }
 
-/// Splits a command line as Compose does.
+/// Splits a command line into words as Compose does. If a quote is not closed, returns the whole
+/// line as one word.
 pub fn words(line: &str) -> Vec<String> {
     let place = yaml::FilePosition {
         file: yaml::File { name: String::new(), folder: PathBuf::new() }.into(),
@@ -206,7 +219,7 @@ pub fn words(line: &str) -> Vec<String> {
     )
 }
 
-/// Whether a module with this name is a Compose file, or stands for one.
+/// Returns whether an import of the file `name` is read as a stack: it is YAML, or a Dockerfile.
 pub fn is_compose(name: &str) -> bool {
     is_dockerfile(name) || [".yaml", ".yml"].iter().any(|end| name.ends_with(end))
 }
@@ -491,8 +504,9 @@ struct ParsedFiles {
     variables: Variables,
 }
 
-/// The value that `${NAME}` has in the Compose files of this folder. Any `env_files` are read in
-/// place of `.env`.
+/// Returns the local value that `${name}` has for the Compose files in `folder`. It comes from the
+/// shell's `environment`, or else from `env_files`, or from `.env` if there are none. Values that
+/// the cluster stores are ignored.
 ///
 /// # Errors
 /// A file with variables is invalid.

@@ -19,10 +19,11 @@ use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 use std::rc::Rc;
 
-/// The files that `docker compose` finds by itself, and then the one that will do without them.
+/// The file names that are tried if the user names no file: those that `docker compose` looks for,
+/// and last `Dockerfile`.
 pub const DEFAULTS: [&str; 5] =
     ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml", DOCKERFILE];
-/// Compose merges the first of these into the file that it has found.
+/// The names of override files. Compose merges the first one that exists into the main file.
 pub const OVERRIDES: [&str; 4] = [
     "compose.override.yml",
     "compose.override.yaml",
@@ -32,13 +33,15 @@ pub const OVERRIDES: [&str; 4] = [
 /// The maximum length of a chain of `include` or `extends`.
 const DEPTH_MAX: usize = 16;
 
+/// Loads and merges the files of one stack. `tracker` chooses between the local values of variables
+/// and those that the cluster stores.
 pub(crate) struct Loader<'a> {
     pub files: &'a Files<'a>,
     pub options: &'a ReadOptions,
     pub tracker: Rc<VariableTracker>,
 }
 
-/// The services of each file that `extends` has named.
+/// A cache of the `services` section of each file that an `extends` refers to.
 type ServicesByFile = BTreeMap<PathBuf, Rc<Map>>;
 
 /// Whether a file with this name is found without `-f`. If so, the stack is named after the folder
@@ -51,7 +54,7 @@ pub fn is_override(path: impl AsRef<Path>) -> bool {
     OVERRIDES.iter().any(|name| path.as_ref().ends_with(name))
 }
 
-/// The path without `.` and `..`.
+/// Resolves `.` and `..` in `path` textually, without following symbolic links.
 pub fn plain_path(path: &Path) -> PathBuf {
     let mut plain = PathBuf::new();
     for part in path.components() {
@@ -119,7 +122,8 @@ impl Loader<'_> {
         paths
     }
 
-    /// The override files beside this file.
+    /// Returns the override files that exist beside the Compose file at `path`. Only a file with a
+    /// standard name like `compose.yaml` has any.
     pub(crate) fn overrides(&self, path: &Path) -> Vec<PathBuf> {
         let is_there = |path: &PathBuf| {
             !(self.files.read)(path).is_err_and(|error| error.kind() == ErrorKind::NotFound)
@@ -254,7 +258,9 @@ impl Loader<'_> {
         Ok(variables.or(env.values))
     }
 
-    /// Whether the cluster has the variables of a missing file that cluster.js names.
+    /// Returns whether the env file at `path` may be missing, because another checkout has stored
+    /// its variables in the cluster. That does not apply if the user has passed `--env-file`, where
+    /// a missing file is probably a typo.
     fn cluster_has_variables_of(&self, path: &Path) -> bool {
         !self.options.adjustments.has_typed_env_files
             && (self.tracker.knows_file(COMPOSE_INTERPOLATION)
@@ -481,7 +487,7 @@ fn items(node: Node) -> Result<Vec<Node>, String> {
     }
 }
 
-/// A text, or a list of texts.
+/// Reads a path or a list of paths.
 fn texts(node: Node) -> Result<Vec<String>, String> {
     match node.value {
         Value::Text(text) => Ok(vec![text.text]),

@@ -38,7 +38,7 @@ pub(crate) fn files(base: &mut Map, overlay: Map) {
     }
 }
 
-/// Merges a service into another one.
+/// Merges the fields of the service `over` into the service `base`. On a conflict, `over` wins.
 pub(crate) fn services(base: &mut Map, over: Map) {
     over.0.into_iter().for_each(|entry| field(base, entry, MapKind::Fields));
 }
@@ -48,7 +48,8 @@ pub(crate) fn entry(section: &mut Map, over: Entry) {
     field(section, over, MapKind::Section);
 }
 
-/// Removes the values with `!reset` that had nothing to remove.
+/// Removes the entries that still have the tag `!reset` after merging, because no earlier file had
+/// a value for them to delete.
 pub(crate) fn drop_resets(map: &mut Map) {
     map.0.retain(|entry| entry.value.tag != Some(Tag::Reset));
     for entry in &mut map.0 {
@@ -58,14 +59,14 @@ pub(crate) fn drop_resets(map: &mut Map) {
     }
 }
 
-/// What the names in a map are.
+/// What the keys of a map mean, which decides how its entries are merged.
 #[derive(Clone, Copy, PartialEq)]
 enum MapKind {
     /// The user's names for services, volumes and so on.
     Section,
     /// Fields like `ports`. The name selects the merge rule.
     Fields,
-    /// Variables or labels, for which no value is a value, too.
+    /// Variables or labels. Here, null replaces the earlier value instead of being ignored.
     Pairs,
 }
 

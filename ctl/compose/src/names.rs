@@ -22,7 +22,7 @@ pub(crate) struct Names {
     pub stack: String,
     /// The value of `${COMPOSE_PROJECT_NAME}`.
     pub compose_project_name: String,
-    /// The name that the variables or files ask for.
+    /// The name from `COMPOSE_PROJECT_NAME` or the top-level `name`, if either is set.
     pub requested_name: Option<String>,
 }
 

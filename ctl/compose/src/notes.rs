@@ -5,7 +5,7 @@ use std::{cell::RefCell, collections::BTreeSet, fmt::Display};
 #[derive(Debug, Default)]
 pub(crate) struct Warnings {
     texts: RefCell<Vec<String>>,
-    /// Of several warnings with the same subject, only the first is printed.
+    /// The subjects that `warn_once` has already warned about.
     subjects: RefCell<BTreeSet<String>>,
 }
 

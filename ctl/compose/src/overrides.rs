@@ -14,6 +14,8 @@ use std::rc::Rc;
 
 const X_DISCO: &str = "x-disco";
 
+/// Returns whether `typed`, a name from the command line, is the name of `service` either in the
+/// Compose file (`db`) or in the project (`blog-db`).
 fn refers_to_service(typed: &str, stack: &str, service: &Entry) -> bool {
     typed == service.name || typed == full_name(stack, &service.name)
 }

@@ -9,61 +9,68 @@ use serde_json::Value as Json;
 /// Separates the paths in an attribute, as in `COMPOSE_FILE`.
 pub const SEPARATOR: char = ':';
 
-/// All paths are relative to the project folder.
+/// The options for reading one stack. All paths are relative to the project folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadOptions {
     pub name: Naming,
-    /// The files to merge into the imported one. `None`: those of `COMPOSE_FILE`, or else the
-    /// override file.
+    /// The files to merge into the imported one. With `None`, these are the files in
+    /// `COMPOSE_FILE`, or else the override file.
     pub merge: Option<Vec<String>>,
-    /// The files with variables. If there is none, `.env` beside the Compose file is read.
+    /// The env files that supply `${NAME}`. If the list is empty, `.env` beside the Compose file is
+    /// read.
     pub env_files: Vec<String>,
     /// Whether Traefik's labels make services public.
     pub traefik: bool,
-    /// Whether published ports that name no address are open at 127.0.0.1 alone.
+    /// Whether published ports that name no specific address are bound to 127.0.0.1 instead of all
+    /// addresses.
     pub binds_ports_to_localhost: bool,
-    /// Whether the ingress gets port 80, in place of the service that publishes it.
+    /// Whether Disco's reverse proxy (the ingress) gets port 80, even if a service publishes it.
     pub ingress_has_port_80: bool,
-    /// Whether the override file is left to `disco --local`.
+    /// Whether to skip `compose.override.yaml`, because it is meant only for `disco --local`.
     pub skips_override: bool,
     pub adjustments: CommandOverrides,
 }
 
-/// What one command adds. No attribute has it.
+/// The settings that apply to a single command only, and are not saved in cluster.js.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommandOverrides {
-    /// Instead of `COMPOSE_PROFILES`, unless it is empty.
+    /// The active profiles. If the list is empty, `COMPOSE_PROFILES` is used.
     pub profiles: Vec<String>,
     /// The services that the command names. Their profiles are active.
     pub named: Vec<String>,
-    /// Fields that are merged into a service, or into all with the name `*`. `build` changes only a
-    /// service that has it, and a null removes its field.
+    /// Compose fields to merge into services, each set with the name of its service, or `*` for
+    /// all. A set with `build` applies only to services that are built. A null removes its field.
     pub overrides: Vec<(String, Json)>,
-    /// It runs on the machine's node, where, as in Docker, names of networks and volumes hold for
-    /// all projects.
+    /// Whether the command deploys to the node that all projects on the user's own machine share.
+    /// There, as in Docker, the names of networks and volumes are global.
     pub is_on_machine: bool,
-    /// Another stack of the project runs Traefik.
+    /// Whether a stack of the project runs Traefik.
     pub has_traefik: bool,
-    /// `--env-file` has named the files with variables, so a missing one is a typing error.
+    /// Whether the user has passed `--env-file`. A missing env file is then an error, even if the
+    /// cluster stores its variables.
     pub has_typed_env_files: bool,
     pub variables: VariableFlags,
+    /// The variables that the cluster stores, and this checkout's record of its last deploy.
     pub known: Box<Known>,
-    /// The variables that the `ARG`s of a Dockerfile get, if that is the whole stack.
+    /// For a stack that is generated from a Dockerfile: the variables that are passed to its
+    /// `ARG`s.
     pub build_args: Vec<String>,
 }
 
+/// Where a stack's name comes from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Naming {
-    /// cluster.js does not name the stack. It may have been applied by an earlier release: see
-    /// `compat.rs`.
+    /// The import in cluster.js has no `name`. An earlier release may have deployed the stack, so
+    /// it is named by that release's rules (`compat.rs`).
     #[default]
     UnnamedImport,
     /// The stack is new, and gets the name that Compose would give it.
     New,
-    /// Like `New`, for a file that the folder's `.env` names.
+    /// Like `New`, for a file that `COMPOSE_FILE` in the folder's `.env` names.
     NewViaComposeFileVariable,
+    /// The import in cluster.js has this `name`.
     FromImport(String),
-    /// By the flags of this command, whatever the files say.
+    /// The command's flags give this name, which overrides the files.
     FromFlags(String),
 }
 

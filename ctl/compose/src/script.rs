@@ -72,7 +72,8 @@ pub fn module(stack: &Stack) -> String {
             placement.remove("node");
         }
 
-        // A DNS server at the fixed address of one of the stack's services needs kind 12.
+        // Releases before `kind_12` ignore fixed addresses. So give them `dns` without the servers
+        // that are at the fixed address of one of the stack's services.
         if let Some(Value::Array(servers)) = options.get_mut("dns")
             && servers.iter().any(|server| fixed_addresses.contains(&server))
         {

@@ -2,9 +2,10 @@
 //! environment of `disco`, `.env` and other files), and the contents of the files in the `secrets`
 //! section.
 //!
-//! `disco apply` stores these values as secrets of the project. The converted services have only
-//! references like `{ secret: NAME }`. So the values appear neither in the configuration that is
-//! uploaded, nor in the preview of changes that the user sees.
+//! In fields that can hold secrets, like `environment` and `command`, `disco apply` stores these
+//! values as secrets of the project. The converted services have only references like
+//! `{ secret: NAME }` there, so the values appear neither in the uploaded configuration nor in the
+//! preview of changes. In other fields, like `image`, a variable's value stays plain text.
 
 use super::{
     Stack,
@@ -23,13 +24,14 @@ use std::{
     rc::Rc,
 };
 
+/// Collects the secrets of one stack while its services are converted.
 #[derive(Debug)]
 pub(crate) struct Secrets {
     stack: String,
     values: RefCell<BTreeMap<String, Vec<u8>>>,
     tracker: Rc<VariableTracker>,
     uses: RefCell<BTreeMap<String, Vec<VariableUse>>>,
-    /// The name and value of each variable in a secret, and that secret.
+    /// Each variable that occurs in a secret, as its name and value, together with that secret.
     places: RefCell<Vec<((String, String), Place)>>,
 }
 
@@ -86,7 +88,8 @@ impl Secrets {
         String::from_utf8(self.values.borrow().get(secret)?.clone()).ok()
     }
 
-    /// The name of a secret in this option whose value has more than `bytes` bytes.
+    /// Returns the name of a secret that the service option `option` refers to, and whose value has
+    /// more than `bytes` bytes, if there is one.
     pub(crate) fn longer_than(&self, bytes: usize, option: &Value) -> Option<String> {
         let values = self.values.borrow();
         let mut found = None;
@@ -98,15 +101,17 @@ impl Secrets {
         found
     }
 
-    /// Converts the text to a value for the declaration. A private text becomes a secret. `owner`
-    /// is the service that uses the text, and `name` is the variable or file that receives it.
+    /// Converts `text` to a value for the declaration: a reference to a secret if it contains a
+    /// variable's value, and otherwise a plain string. `owner` is the service that uses the text,
+    /// and `name` is the variable or file that receives it; both serve to name the secret.
     pub(crate) fn value(&self, text: &Text, owner: &str, name: &str) -> Value {
         if text.has_variable_values() { self.private(text, owner, name) } else { json!(text.text) }
     }
 
     /// Converts a value in the `environment` of `service` for the declaration. Text that came from
-    /// a variable becomes a secret. If the project allows it, so does text with an unset variable,
-    /// so that `disco secret set` can fill in that variable later.
+    /// a variable becomes a secret. So does text with an unset variable, so that `disco secret set`
+    /// can fill it in later, except in projects from earlier releases, where that would restart
+    /// services.
     pub(crate) fn environment(&self, text: &Text, service: &str, name: &str) -> Value {
         match text.unset_positions().collect::<Vec<_>>()[..] {
             [(variable, _)] if self.tracker.can_fill_unset_later() && text.text.is_empty() => {
@@ -117,7 +122,9 @@ impl Secrets {
         }
     }
 
-    /// The whole value of a variable.
+    /// Stores `value`, the whole value of the variable `name`, as a secret for the service `owner`,
+    /// and returns a reference to it. An empty value stays a plain string, which `disco secret set`
+    /// cannot change later.
     pub(crate) fn variable(&self, name: &str, owner: &str, value: &str) -> Value {
         if value.is_empty() {
             self.tracker.record_secret_set_obstacle(name, Obstacle::Unset);
@@ -125,6 +132,9 @@ impl Secrets {
         self.value(&Text::of_variable(name, value), owner, name)
     }
 
+    /// Stores `text` as a secret, and returns a reference to it. If the text is exactly one
+    /// variable, the secret is named after that variable, and otherwise after the service `owner`
+    /// and `name`.
     fn private(&self, text: &Text, owner: &str, name: &str) -> Value {
         match text.variable() {
             Some(variable) => self.store_text_as_secret(variable, owner, text),
@@ -132,7 +142,8 @@ impl Secrets {
         }
     }
 
-    /// Like `keep`, for a text with variables.
+    /// Stores `text` as a secret named after `name`, and returns a reference to it. Also records
+    /// where its variables are, so that the cluster can reuse or replace their values later.
     pub(crate) fn store_text_as_secret(&self, name: &str, owner: &str, text: &Text) -> Value {
         let secret = self.store(name, owner, text.text.as_bytes());
         self.record_ranges(&secret, self.tracker.uses(text));
@@ -260,7 +271,8 @@ impl Stack {
         self.each_secret(&mut |name| *name = final_name(name));
     }
 
-    /// A value that a later file or field has replaced need not reach the cluster.
+    /// Drops the secrets that no service refers to, for example because `environment` has
+    /// overridden a line of an `env_file`. Then marks the secrets that the cluster is to generate.
     fn drop_unused_secrets(&mut self) {
         let mut used = BTreeSet::new();
         self.each_secret(&mut |name| _ = used.insert(name.clone()));
@@ -305,7 +317,7 @@ impl Stack {
     }
 }
 
-/// The names of the secrets in a service's options.
+/// Returns the names of the secrets that a service's `options` refer to.
 pub fn secrets_of(options: &serde_json::Map<String, Value>) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     options.values().for_each(|option| {
@@ -344,8 +356,8 @@ fn uses_below(value: &mut Value, visit: &mut dyn FnMut(&mut serde_json::Map<Stri
     }
 }
 
-/// A name that `disco secret set` accepts. If the name has to be changed or shortened, a digest is
-/// appended to keep it unique.
+/// Converts `name` into a valid name for a secret. If it has to be changed or shortened, a digest
+/// is appended to keep it unique.
 fn secret_name(name: &str) -> String {
     let plain: String = name
         .chars()

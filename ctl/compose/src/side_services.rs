@@ -17,7 +17,8 @@ pub(crate) const NO_DOCKER: &str =
 const TRAEFIK: &str = "traefik";
 const UPDATES: &str = "`disco service update --all` gets newer images";
 const LOGS: &str = "`disco logs` and `disco ui` show the logs";
-/// The last part of an image's name, and what replaces it.
+/// The known helpers: the name of each one's image, without registry and tag, and advice on what
+/// Disco offers instead.
 const SIDES: [(&str, &str); 10] = [
     (TRAEFIK, "the nodes route clients to each service with `public`"),
     ("watchtower", UPDATES),
@@ -31,6 +32,7 @@ const SIDES: [(&str, &str); 10] = [
     ("autoheal", "Disco restarts a task whose health check keeps failing"),
 ];
 
+/// The helpers that change containers, which Disco's read-only Docker API does not allow.
 const WRITERS: [&str; 2] = ["watchtower", "autoheal"];
 
 /// Splits `services` into those to run and those to skip, and warns about each skipped one. A
@@ -39,7 +41,7 @@ const WRITERS: [&str; 2] = ["watchtower", "autoheal"];
 /// its address.
 ///
 /// # Errors
-/// No service would stay.
+/// All services would be skipped.
 pub(crate) fn split<'a>(
     services: &[&'a Entry],
     budget: &SizeBudget,
@@ -93,7 +95,8 @@ pub(crate) fn is_traefik(service: &Entry) -> bool {
     program(service) == Some(TRAEFIK)
 }
 
-/// All texts in these fields of a service. For an entry of a map, that is `NAME=VALUE`.
+/// Returns all strings in the given `fields` of a Compose service, at any depth. An entry of a map
+/// is returned as `NAME=VALUE`.
 pub(crate) fn texts_in(service: &Entry, fields: &[&str]) -> Vec<String> {
     fn add(node: &Node, name: &str, all: &mut Vec<String>) {
         match &node.value {
@@ -113,7 +116,8 @@ pub(crate) fn texts_in(service: &Entry, fields: &[&str]) -> Vec<String> {
     all
 }
 
-/// `traefik` for the image `docker.io/library/traefik:v3`.
+/// Returns the name of the service's image without registry, path and tag. For example,
+/// `docker.io/library/traefik:v3` gives `traefik`.
 fn program(service: &Entry) -> Option<&str> {
     service.value.field("image")?.text().ok()?.text.rsplit('/').next()?.split([':', '@']).next()
 }
@@ -132,8 +136,8 @@ fn replacement(service: &Entry) -> Option<&'static str> {
         .then_some(alternative)
 }
 
-/// Whether a service has an address like `http://NAME` or `NAME:8080` in its settings. It would not
-/// work without that service.
+/// Returns whether `service` refers to the service `name` by an address like `http://NAME` or
+/// `NAME:8080` in its environment or command line, and so probably needs it.
 fn calls(service: &Entry, name: &str) -> bool {
     let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     texts_in(service, &["environment", "command", "entrypoint"]).iter().any(|text| {

@@ -19,7 +19,8 @@ const DEPTH_MAX: usize = 32;
 /// Several sets of variables with their values. An earlier set takes precedence over a later one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Variables {
-    /// A variable that `disco` itself sets, whatever the shell says.
+    /// A variable that `disco` itself sets, which is `COMPOSE_PROJECT_NAME`. It overrides the
+    /// shell.
     fixed: Option<Rc<Fixed>>,
     shell: Rc<Shell>,
     pub tracker: Rc<VariableTracker>,
@@ -79,7 +80,7 @@ impl Variables {
         self.sets.iter().find_map(|set| set.get(name)).map(String::as_str)
     }
 
-    /// The names for which `get` has returned a value of the shell.
+    /// Returns the names of the shell's variables that have been looked up so far.
     pub(crate) fn used_of_shell(&self) -> BTreeSet<String> {
         self.shell.used.borrow().clone()
     }
@@ -98,7 +99,8 @@ impl Variables {
         self
     }
 
-    /// Sets the one variable that takes precedence over all others.
+    /// Returns a copy with the built-in variable `name`, which takes precedence over the shell and
+    /// all files. It replaces any earlier built-in variable.
     pub(crate) fn with(&self, name: &'static str, value: &str) -> Variables {
         Variables {
             fixed: Some(Rc::new(Fixed {
@@ -110,7 +112,8 @@ impl Variables {
         }
     }
 
-    /// Whether `get` has returned the value that `with` has set.
+    /// Returns whether the built-in variable, `COMPOSE_PROJECT_NAME`, has been looked up since
+    /// `with` set it.
     pub(crate) fn has_read_builtin_variable(&self) -> bool {
         self.fixed.as_ref().is_some_and(|fixed| fixed.is_used.get())
     }
@@ -174,10 +177,8 @@ impl Variables {
         }
         let mut text = expanded.map_err(|error| position.error(error))?;
 
-        // `text` records the position of each unset variable, so that `disco secret set NAME` can
-        // fill it in later. Drop that position if the user once set the variable that way, and has
-        // since replaced or removed the value. Otherwise the plan would ask about a new secret
-        // again.
+        // Keep no position for an unset variable whose value from `disco secret set` the user has
+        // since replaced or removed.
         self.forget_positions_of_replaced_overrides(&mut text);
         for name in unset {
             notes.warn_once(
@@ -210,7 +211,9 @@ fn record_no_value(output: &mut Text, name: &str) {
     output.unset.push(Unset { variable: name.into(), insert_position: None });
 }
 
-/// Like `expand`, for callers that do not report unset variables.
+/// Expands the variables in `text`, whose values come from `value_of`. An unset variable without a
+/// default becomes empty, and is not reported. Fails if a variable is malformed, or is required and
+/// has no value.
 pub(crate) fn expand_ignoring_unset(
     text: &str,
     value_of: &dyn Fn(&str) -> Option<String>,
@@ -362,6 +365,7 @@ fn closing_brace(text: &str) -> Option<usize> {
     })
 }
 
+/// Returns the variable name at the start of `text`, or an empty string if there is none.
 fn name_at_start(text: &str) -> &str {
     let end = text.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(text.len());
     if text.starts_with(|c: char| c.is_ascii_digit()) { "" } else { &text[..end] }

@@ -36,7 +36,7 @@ pub(crate) struct FilePosition {
 }
 
 impl FilePosition {
-    /// The text of an error at this place.
+    /// Formats an error message that begins with this file and line.
     pub(crate) fn error(&self, why: impl fmt::Display) -> String {
         format!("{self}: {why}")
     }
@@ -75,11 +75,12 @@ pub(crate) struct Text {
     pub form: TextStyle,
 }
 
-/// A variable that a text names, and that is missing or empty.
+/// A variable that a text refers to, but that is unset or empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Unset {
     pub variable: String,
-    /// Where its value would be, if it is missing and has no default.
+    /// The byte offset at which its value would be inserted. `None` if the variable is empty rather
+    /// than unset, or is used with an operator, as in `${A:-x}`.
     pub insert_position: Option<usize>,
 }
 
@@ -89,10 +90,11 @@ pub(crate) enum TextStyle {
     #[default]
     Quoted,
     Plain,
+    /// Unquoted, and written with a `$`, so the text is the result of expanding variables.
     PlainWithVariables,
 }
 
-/// The value of a variable inside a text.
+/// The byte range of a text that holds the value of a variable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Part {
     pub variable: String,
@@ -104,14 +106,15 @@ impl Text {
         Text { text: text.into(), ..Text::default() }
     }
 
-    /// The whole value of a variable.
+    /// Creates a text that consists of `value`, marked as coming from the variable `name`.
     pub(crate) fn of_variable(name: &str, value: &str) -> Text {
         let mut text = Text::default();
         text.push(value, Some(name));
         text
     }
 
-    /// See `Unset::insert_position`.
+    /// Returns each unset variable whose value could be inserted later, with the byte offset for
+    /// it.
     pub(crate) fn unset_positions(&self) -> impl Iterator<Item = (&String, usize)> {
         self.unset.iter().filter_map(|unset| Some((&unset.variable, unset.insert_position?)))
     }
@@ -145,7 +148,7 @@ impl Text {
         }
     }
 
-    /// The variable whose value contains this byte.
+    /// Returns the variable that supplied the byte at offset `at`, if any.
     pub(crate) fn variable_at(&self, at: usize) -> Option<&str> {
         let part = self
             .variable_parts
@@ -153,7 +156,8 @@ impl Text {
         part.bytes.contains(&at).then_some(&part.variable)
     }
 
-    /// Whether this offset splits a private part.
+    /// Returns whether the offset `at` lies inside the value of a variable, and not at its start or
+    /// end.
     pub(crate) fn is_inside_value(&self, at: usize) -> bool {
         let next = self
             .variable_parts
@@ -204,7 +208,8 @@ pub(crate) struct Entry {
 pub(crate) struct Map(pub Vec<Entry>);
 
 impl Map {
-    /// See `Node::processing_cost`.
+    /// Estimates the cost, in bytes, of copying and processing this map. Keys are searched
+    /// linearly, so each entry also costs the number of entries.
     pub(crate) fn processing_cost(&self) -> usize {
         self.0
             .iter()
@@ -264,7 +269,8 @@ impl Node {
         }
     }
 
-    /// Adds the value's place to an error of the budget.
+    /// Charges the cost of processing this value to `budget`. If that exhausts the budget, the
+    /// error names the value's file and line.
     pub(crate) fn spend(&self, budget: &SizeBudget) -> Result<(), String> {
         budget.spend(self.processing_cost()).map_err(|why| self.place.error(why))
     }
@@ -412,7 +418,8 @@ impl<'a> Reader<'a> {
         Ok(node)
     }
 
-    /// Pays for one more entry of a list or map that has `length` entries.
+    /// Charges the budget for adding an entry to a list or map that has `length` entries. Fails if
+    /// the collection is full or the budget is used up.
     fn grow(&self, length: usize, place: &FilePosition) -> Result<(), String> {
         if length == ENTRIES_MAX {
             return Err(
@@ -495,6 +502,8 @@ fn taken_over(source: Node) -> Result<Vec<Entry>, String> {
     }
 }
 
+/// Recognizes Compose's tags `!reset` and `!override`. Returns `None` for a standard YAML tag like
+/// `!!str`, and fails for any other.
 fn known_tag(tag: &YamlTag, place: &FilePosition) -> Result<Option<Tag>, String> {
     match tag.suffix.as_str() {
         _ if tag.is_yaml_core_schema() => Ok(None),

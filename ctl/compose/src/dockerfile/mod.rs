@@ -19,7 +19,7 @@ use std::{
 };
 
 pub(crate) const DOCKERFILE: &str = "Dockerfile";
-/// The name of the service.
+/// The name of the only service in a stack that is generated from a Dockerfile.
 pub const DOCKERFILE_SERVICE: &str = "web";
 
 pub fn is_dockerfile(path: impl AsRef<Path>) -> bool {
@@ -133,7 +133,7 @@ fn warn_of_unpassed_args(
     }
 }
 
-/// The names that `ARG` declares, in any stage.
+/// Returns the names that `ARG` declares in any stage of the Dockerfile `text`.
 fn arguments(text: &str) -> BTreeSet<String> {
     let all = instructions(text);
     let lines = all.iter().filter_map(|words| words.split_first());
@@ -147,6 +147,7 @@ fn name_of(argument: &str) -> &str {
 
 type Values = BTreeMap<String, String>;
 
+/// The variables and the exposed port of one build stage, after the instructions read so far.
 #[derive(Clone, Default)]
 struct Stage {
     args: Values,
@@ -402,7 +403,8 @@ fn tcp_port(word: &str) -> Option<u16> {
     ports.split('-').next()?.parse().ok().filter(|port| *port != 0)
 }
 
-/// The words of each instruction, without their quotes. The first word is in upper case.
+/// Splits the Dockerfile `text` into instructions, each as a list of words without their quotes.
+/// The first word, like `FROM`, is in upper case. Variables are not expanded.
 pub fn instructions(text: &str) -> Vec<Vec<String>> {
     let Dockerfile { instructions, escape, .. } = Dockerfile::parse(text);
     let words_of = |step: &Instruction| {

@@ -16,7 +16,7 @@ pub struct Dockerfile {
 /// A line like `# syntax=docker/dockerfile:1` at the top of the file.
 pub struct Directive {
     pub line: usize,
-    /// In lower case.
+    /// The directive's name in lower case, like `syntax`.
     pub name: String,
     pub value: String,
 }
@@ -25,9 +25,9 @@ pub struct Directive {
 pub struct Instruction {
     /// The number of its first line, counted from 1.
     pub line: usize,
-    /// In upper case.
+    /// The instruction's keyword in upper case, like `RUN`.
     pub verb: String,
-    /// Like `--from=build`, with their quotes.
+    /// The flags after the keyword, like `--from=build`, with their quotes.
     pub flags: Vec<String>,
     /// The text after the flags, with continued lines joined.
     pub operands: String,
@@ -37,9 +37,9 @@ pub struct Instruction {
 #[derive(Clone, Debug, PartialEq)]
 pub struct HereDocument {
     pub delimiter: String,
-    /// The delimiter has no quotes, so variables in the content are expanded.
+    /// Whether variables in the content are expanded. They are unless the delimiter is quoted.
     pub expands: bool,
-    /// Whole lines. After `<<-`, their leading tabs are removed.
+    /// The lines before the closing delimiter. With `<<-`, their leading tabs are removed.
     pub content: String,
 }
 
@@ -146,7 +146,9 @@ impl Reader<'_> {
         documents
     }
 
-    /// Reads the lines up to the delimiter. Returns `None` if no line is the delimiter.
+    /// Reads one here-document: the next lines, up to the one that is its delimiter. `written` is
+    /// the delimiter as it follows `<<`, with any quotes. If no line matches, returns `None` and
+    /// consumes nothing.
     fn document(&mut self, written: &str, strips_tabs: bool) -> Option<HereDocument> {
         let delimiter = unquote(written, self.escape);
         let indent: &[char] = if strips_tabs { &['\t'] } else { &[] };

@@ -1,4 +1,4 @@
-//! How the image of a service is built.
+//! Converts the Compose field `build`, which says how the image of a service is built.
 
 use super::{Service, full_name};
 use crate::stored::Obstacle;
@@ -10,7 +10,7 @@ use disco_spec::BuildSpec;
 use serde_json::{Map as Options, Value as Json, json};
 use std::path::Path;
 
-/// The fields without which the image is the same for Disco.
+/// The fields of `build` that Disco ignores with a warning.
 const WITHOUT_EFFECT: [&str; 11] = [
     "tags",
     "labels",
@@ -213,7 +213,7 @@ fn resolve_location(
     if BuildSpec::is_address(location) {
         return Ok(location.to_owned());
     }
-    // Compose, too, takes this for a repository.
+    // As in Compose, a path that begins with `github.com/` means a Git repository.
     if location.starts_with("github.com/") {
         return Ok(format!("https://{location}"));
     }
@@ -253,7 +253,8 @@ fn private(service: &mut Service, name: &str, text: &Text) -> Json {
     json!({ "env": key })
 }
 
-/// Like [`private`], for the value of a variable. `None`: it is not set.
+/// Looks up the variable `name` for a build. Stores its value in `build_values`, outside the
+/// declaration, and returns the reference `{ env: KEY }`. Returns `None` if it is not set.
 fn variable(service: &mut Service, name: &str) -> Option<Json> {
     service.shared.variables.tracker.record_secret_set_obstacle(name, Obstacle::NoSecret);
     let text = Text::of_variable(name, service.shared.variables.get(name)?);

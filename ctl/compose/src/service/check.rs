@@ -8,7 +8,8 @@ use disco_spec::read_service;
 use serde_json::{Value as Json, json};
 use std::{collections::BTreeMap, iter::successors};
 
-/// The fields from which an option comes, unless the field has the option's name.
+/// For each Disco option, the Compose fields that it is converted from. An option that is not
+/// listed is looked up under its own name.
 const SOURCES: [(&str, &[&str]); 18] = [
     ("after", &["depends_on", "links", "volumes_from", "network_mode"]),
     ("capabilities", &["cap_add", "cap_drop"]),
@@ -56,7 +57,8 @@ pub(crate) fn declaration(service: &Service) -> Result<(), String> {
         }
         read_service(&name, &Json::Object(other_options)).err().as_ref() != Some(&error)
     };
-    // Each try copies all options, and there can be thousands of unknown ones.
+    // Test at most 64 options, because each test copies all of them, and `x-disco` can add
+    // thousands.
     let cause = service.options.keys().take(64).find(is_cause);
     Err(cause.map_or(service.place, |option| place(service, option)).error(error))
 }

@@ -1,4 +1,4 @@
-//! The options of a service's container.
+//! Converts the Compose fields for a container's privileges, namespaces and resource limits.
 
 use super::process::duration;
 use super::{Service, devices, is_empty};

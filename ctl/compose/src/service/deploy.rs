@@ -96,7 +96,8 @@ fn name_host(service: &mut Service) {
     }
 }
 
-/// Keeps `restart.with`, which comes from `depends_on`.
+/// Replaces the service's `restart` option, but keeps its field `with`: the services with which
+/// this one restarts, from `depends_on`, `links` and `network_mode`.
 fn set_restart(service: &mut Service, mut restart: Json) {
     if let Some(with) = service.options.get("restart").and_then(|known| known.get("with")) {
         restart["with"] = with.clone();
@@ -204,7 +205,7 @@ fn update(service: &mut Service, node: &Node) -> Result<(), String> {
         node.fields(&update_fields)?.into_iter().filter(|(_, value)| !value.is_null())
     {
         match field {
-            // In Compose, 0 means that all copies are updated at once.
+            // In Compose, 0 means that all replicas are updated at once.
             "parallelism" => {
                 _ = update.insert(
                     "parallel".into(),

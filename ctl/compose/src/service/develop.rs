@@ -1,36 +1,39 @@
-//! `develop.watch`: what `disco up --watch` does after an edit.
+//! Converts `develop.watch`, which says what `disco up --watch` does when a file changes.
 
 use super::{Service, full_name, mounts_of};
 use crate::{load::plain_path, yaml::Node};
 use disco_spec::BuildSpec;
 use std::path::{Path, PathBuf};
 
+/// What `disco up --watch` does for one service when files under a path change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WatchRule {
-    /// Its name in the project.
+    /// The service's project-wide name, like `blog-web`.
     pub service: String,
-    /// Absolute.
+    /// The absolute path to watch.
     pub path: PathBuf,
     /// Where changed files go in the container. `None`: they are not copied.
     pub target: Option<String>,
     pub rebuilds: bool,
     pub restarts: bool,
-    /// Runs in the container afterwards, unless it is empty.
+    /// A command to run in the container after the files are copied. Empty if there is none.
     pub command: Vec<String>,
     /// Whether all files are copied when the watch begins.
     pub syncs_at_first: bool,
-    /// Patterns as in `.dockerignore`, from `path` on.
+    /// The files to ignore, as `.dockerignore` patterns relative to `path`.
     pub ignored: Vec<String>,
-    /// Empty: all.
+    /// The patterns of the files to watch. An empty list means all files.
     pub included: Vec<String>,
-    /// The context and the Dockerfile of the service. Their `.dockerignore` holds for the rule too.
+    /// The service's local build context and Dockerfile. Their `.dockerignore` applies to this rule
+    /// too.
     pub build: Option<(PathBuf, String)>,
     /// Whether the service mounts `path` at `target`.
     pub is_mounted: bool,
 }
 
 impl WatchRule {
-    /// For a mounted path that is sent to the nodes: an edit applies all services again.
+    /// Creates the rule for a mounted `path` whose files are uploaded to the nodes. It names no
+    /// service, so a change applies all services again.
     pub fn of_upload(path: PathBuf) -> WatchRule {
         WatchRule { path, rebuilds: true, ..WatchRule::default() }
     }

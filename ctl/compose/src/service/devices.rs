@@ -1,5 +1,5 @@
-//! The devices of the node that a service uses. Each way to ask for a GPU becomes a CDI name in
-//! `devices`, like `nvidia.com/gpu=all`.
+//! Converts the Compose fields that give a service access to the node's devices. Each form of GPU
+//! request becomes a CDI (Container Device Interface) name in `devices`, like `nvidia.com/gpu=all`.
 
 use super::{Service, is_empty};
 use crate::yaml::{Node, Value};
@@ -103,7 +103,8 @@ pub(crate) fn runtime(service: &mut Service) -> Result<(), String> {
     }
 }
 
-/// The ids for a `count`. As in Docker, a number means the first cards of the node.
+/// Converts a GPU `count` into device ids. As in Docker, a number selects the node's first cards,
+/// so 2 gives `0` and `1`. Both `all` and -1 give `all`.
 fn first_cards(count: &Node) -> Result<Vec<String>, String> {
     match count.string()?.as_str() {
         "all" | "-1" => Ok(vec!["all".into()]),

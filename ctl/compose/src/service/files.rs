@@ -1,4 +1,4 @@
-//! The files that a service gets from `secrets` and `configs`.
+//! Converts a service's `secrets` and `configs` into files in its container.
 
 use super::{Service, full_name};
 use crate::load::plain_path;
@@ -23,6 +23,7 @@ pub struct MountedFile {
     pub digest: Digest,
 }
 
+/// Adds each item of the service's `secrets` and `configs` to its `files` option.
 pub(crate) fn read(service: &mut Service) -> Result<(), String> {
     for section in ["secrets", "configs"] {
         for item in service.get(section).map_or(Ok(&[][..]), Node::items)? {

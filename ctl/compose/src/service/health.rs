@@ -1,4 +1,4 @@
-//! The health check of a service.
+//! Converts the Compose field `healthcheck`.
 
 use super::{Service, process::duration};
 use crate::yaml::{Node, Text, Value};
@@ -29,7 +29,7 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
                 service.set("health", false);
                 return Ok(());
             }
-            // Docker takes an empty test and a 0 for "as in the image".
+            // As in Docker, an empty test or a value of 0 keeps the image's setting.
             "test" if value.items().is_ok_and(<[Node]>::is_empty) => {}
             "interval" | "timeout" if value.duration_ms()? == 0 => {}
             "retries" if value.number::<u32>()? == 0 => {}
@@ -64,7 +64,8 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the command of the check. `None` disables all checks, including the image's own.
+/// Parses `healthcheck.test` into the command to run. Returns `None` for `NONE`, which disables all
+/// checks, including the image's.
 fn test(node: &Node) -> Result<Option<Vec<Text>>, String> {
     let shell_command = |script: &Text| vec![Text::new("/bin/sh"), Text::new("-c"), script.clone()];
     if let Value::Text(script) = &node.value {
@@ -84,9 +85,11 @@ fn test(node: &Node) -> Result<Option<Vec<Text>>, String> {
     }
 }
 
-/// A check's command is visible to all users of the cluster. So if the command contains private
-/// values, the whole command becomes a secret. The container gets that secret in an environment
-/// variable, and the check runs the variable's content as a shell command.
+/// Converts a health check's `command` to JSON without revealing the values of variables in it.
+///
+/// The command is visible to all users of the cluster. So if it contains such a value, the whole
+/// command becomes a secret. The container gets that secret in an environment variable, and the
+/// check runs the variable's content as a shell command.
 fn without_secrets(service: &mut Service, command: Vec<Text>) -> Json {
     if !command.iter().any(Text::has_variable_values) {
         return command.into_iter().map(|word| word.text).collect();

@@ -6,13 +6,15 @@ use disco_model::projects::scope::PullPolicy;
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
 
+/// Describes a service's image, for the commands that pull or build it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ServiceImage {
-    /// Its name in the project.
+    /// The service's project-wide name, like `blog-web`.
     pub service: String,
-    /// The field `image`.
+    /// The Compose field `image`.
     pub name: Option<String>,
-    /// The option `build`, if the service has that field itself.
+    /// The converted option `build`. `None` if the service has no `build` field of its own, even if
+    /// it uses an image that another service builds.
     pub build: Option<Json>,
     pub policy: Option<PullPolicy>,
     /// Whether `pull_policy` prefers a registry's image to the build.
@@ -22,7 +24,8 @@ pub struct ServiceImage {
 }
 
 impl ServiceImage {
-    /// The name that Compose gives to its build.
+    /// Returns the name that Compose gives to the built image: `image`, or else the service's
+    /// project-wide name in lower case.
     pub fn tag(&self) -> String {
         self.name.clone().unwrap_or_else(|| self.service.to_ascii_lowercase())
     }

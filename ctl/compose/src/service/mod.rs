@@ -54,8 +54,10 @@ pub use mounts::{AnonymousVolume, mounts_of};
 
 /// How Disco treats a field of a Compose service.
 enum Effect {
+    /// The field is converted by one of this folder's modules.
     Read,
-    /// The field has no effect, and the service works as intended without it.
+    /// The field is accepted without a warning. It either needs no conversion or, like `profiles`
+    /// and `expose`, is only consulted by other steps.
     None,
     /// The field has no effect. A warning with this text says why.
     Warned(&'static str),
@@ -159,7 +161,7 @@ const FIELDS: &[(&str, Effect)] = &[
     ("working_dir", Read),
 ];
 
-/// What all services of a stack share.
+/// The inputs and collectors that the conversion of every service in a stack uses.
 pub(crate) struct StackContext<'a> {
     /// The absolute path of the project folder.
     pub project: &'a Path,
@@ -168,16 +170,18 @@ pub(crate) struct StackContext<'a> {
     pub top: &'a Map,
     pub variables: &'a Variables,
     pub files: &'a Files<'a>,
-    /// The services to start. A service is started if it has no profile, or if one of its profiles
-    /// is active.
+    /// The names of the services to start: those with no profile or an active one, except those in
+    /// `left_out`.
     pub active: BTreeSet<String>,
-    /// The side services whose work Disco does.
+    /// The helper services, like Traefik or Watchtower, that are skipped because Disco does their
+    /// job.
     pub left_out: BTreeSet<String>,
     pub traefik: Traefik,
-    /// See `ReadOptions::binds_ports_to_localhost`.
+    /// Whether published ports that name no specific address are bound to 127.0.0.1.
     pub at_localhost: bool,
     pub ingress_has_port_80: bool,
-    /// See `CommandOverrides::is_on_machine`.
+    /// Whether the stack is deployed to the shared node on the user's own machine. There, as in
+    /// Docker, the names of networks and volumes are global.
     pub is_on_machine: bool,
     pub notes: &'a Warnings,
     pub secrets: &'a Secrets,
@@ -186,25 +190,27 @@ pub(crate) struct StackContext<'a> {
 /// A service whose declaration is being built.
 pub(crate) struct Service<'a> {
     pub shared: &'a StackContext<'a>,
-    /// The name inside the stack.
+    /// The service's name in the Compose file, like `db`.
     pub name: &'a str,
     pub place: &'a FilePosition,
     fields: &'a Map,
     /// The declaration, in the form that `cluster.service` expects.
     pub options: Options<String, Json>,
-    /// The protections that the service asks for and does not get, as messages.
+    /// A message for each security setting that the service asks for and Disco cannot enforce.
     pub unprotected: Vec<String>,
-    /// See `Stack::mounts`.
+    /// Each mounted path like `./data`, with the file and line of its mount.
     pub mounts: Vec<(String, String)>,
     pub mounted_files: Vec<MountedFile>,
-    /// See `Stack::build_values`.
+    /// The values from variables that the build needs, by the keys in its `{ env: KEY }`
+    /// references.
     pub build_values: BTreeMap<String, String>,
-    /// See `Scope`.
+    /// The service's networks that services of other projects may join too.
     pub shared_networks: Vec<String>,
     pub shared_volumes: Vec<String>,
-    /// See `Stack::volumes`.
+    /// The `x-disco` options of the service's volumes, by the volume's name or a pattern.
     pub volume_options: Vec<(String, serde_json::Value)>,
-    /// One of its networks that is `external` or has a `name`.
+    /// The first of the service's networks that is `external` or has a `name`. Another project's
+    /// Traefik may be in it.
     first_named_network: Option<String>,
     pub watched: Vec<WatchRule>,
     pub anonymous_volumes: Vec<AnonymousVolume>,
@@ -322,7 +328,8 @@ impl<'a> Service<'a> {
         })
     }
 
-    /// The only port in `expose`, if the declaration has no ports.
+    /// If the declaration has no `ports`, returns the only TCP port that the Compose fields
+    /// `expose` and `ports` name. Returns `None` if they name none or several.
     pub(crate) fn exposed(&self) -> Option<u16> {
         if self.options.contains_key("ports") { None } else { ports::only(self) }
     }
@@ -374,7 +381,7 @@ impl<'a> Service<'a> {
         self.fields.get(name).filter(is_set)
     }
 
-    /// The place of a field, or else that of the service.
+    /// Returns the file and line of `field`, or those of the service if it lacks the field.
     fn place_of(&self, field: &str) -> &'a FilePosition {
         self.fields
             .0
@@ -389,7 +396,8 @@ impl<'a> Service<'a> {
         self.shared.files.budget.spend(bytes).map_err(|why| self.place.error(why))
     }
 
-    /// The value of a variable that the service gets.
+    /// Returns the value of the Compose variable `name`, and counts its size against the work
+    /// limit.
     fn variable(&self, name: &str) -> Result<Option<&'a str>, String> {
         let value = self.shared.variables.get(name);
         self.count_against_work_limit(value.map_or(0, str::len)).map(|()| value)
@@ -404,7 +412,8 @@ impl<'a> Service<'a> {
         self.options.entry(option).or_insert_with(|| Options::new().into())[field] = value.into();
     }
 
-    /// Call this after `network_mode` has been read.
+    /// Returns whether the service uses the host's network. Call this after `network_mode` has been
+    /// read.
     fn is_on_host(&self) -> bool {
         self.options.get("network").is_some_and(|network| network == "host")
     }
@@ -426,7 +435,7 @@ impl<'a> Service<'a> {
         Some(node)
     }
 
-    /// All services of the file.
+    /// Returns all services of the Compose file, including those that will not be started.
     fn all(&self) -> &'a [Entry] {
         self.shared.top.get("services").map_or(&[], entries)
     }
@@ -488,7 +497,8 @@ impl<'a> Service<'a> {
         Ok(node)
     }
 
-    /// Replaces a `~` at the start of a path.
+    /// Replaces a leading `~` in `path` with the variable `HOME`. A path like `~user` stays as it
+    /// is.
     fn expand_tilde(&self, path: &str, position: &FilePosition) -> Result<String, String> {
         let Some(rest) =
             path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/'))
@@ -535,7 +545,7 @@ fn entries(node: &Node) -> &[Entry] {
     if let Value::Map(map) = &node.value { &map.0 } else { &[] }
 }
 
-/// Whether a field asks for nothing.
+/// Returns whether a field's value is null, `false`, or an empty string, list or map.
 fn is_empty(node: &Node) -> bool {
     match &node.value {
         Value::Null => true,
@@ -550,7 +560,7 @@ pub(crate) fn plain_name(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() || c == '_' { c } else { '-' }).collect()
 }
 
-/// The name that a service of a stack has in its project.
+/// Returns the project-wide name of a stack's service, like `blog-db` for `db` in the stack `blog`.
 pub fn full_name(stack: &str, service: &str) -> String {
     fitting(format!("{stack}-{}", plain_name(service)))
 }

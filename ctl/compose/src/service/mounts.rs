@@ -18,7 +18,7 @@ use std::{collections::BTreeMap, path::Path};
 /// One entry of `volumes`.
 #[derive(Default)]
 struct Mount {
-    /// Empty: a volume without a name.
+    /// A volume's name or a path. Empty for an anonymous volume.
     source: String,
     target: String,
     /// The mount's `type`. If it is `None`, the form of `source` decides whether the mount is a
@@ -29,20 +29,22 @@ struct Mount {
     subpath: Option<String>,
     /// The options of a tmpfs.
     options: Vec<String>,
-    /// The options of a folder.
+    /// The options of a bind mount.
     binds: Vec<BindOption>,
 }
 
-/// An entry of `volumes` with only a path in the container. The names are those in the project.
+/// An entry of `volumes` that has only a path in the container. `service` and `name` are the
+/// project-wide names of the service and of the volume that is created for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AnonymousVolume {
     pub service: String,
     pub name: String,
-    /// Where it gets the image's files from. `None`: it has `nocopy`.
+    /// The path in the image whose files fill the new volume. `None` if the mount has `nocopy`.
     pub filled_from: Option<String>,
 }
 
-/// The source and the target of each volume and folder in a declaration.
+/// Returns the source and the target of each volume and bind mount in a service's converted
+/// `options`. NFS shares are left out.
 pub fn mounts_of(options: &Options<String, Json>) -> impl Iterator<Item = (&str, &str)> {
     let mounts = options.get("volumes").and_then(Json::as_array).into_iter().flatten();
     mounts.filter_map(|mount| {
@@ -51,9 +53,11 @@ pub fn mounts_of(options: &Options<String, Json>) -> impl Iterator<Item = (&str,
     })
 }
 
+/// What an entry of the top-level `volumes` section stands for.
 enum Named {
-    /// Its name in the declaration, and whether another project may have it.
+    /// An ordinary volume: its name in the declaration, and whether other projects may use it too.
     Volume(String, bool),
+    /// The path of a folder that the volume binds with `o: bind`.
     Folder(String),
     /// The options of a tmpfs.
     InMemory(String),
@@ -302,7 +306,8 @@ fn volumes_from(service: &mut Service, node: &Node) -> Result<(), String> {
     Ok(())
 }
 
-/// An entry of the option `tmpfs`.
+/// Validates the mount `options` of a tmpfs, and formats it as an entry of the option `tmpfs`:
+/// `PATH` or `PATH:OPTIONS`.
 fn in_memory(path: &str, options: &str, place: &FilePosition) -> Result<String, String> {
     Tmpfs::parse(options).map_err(|why| place.error(format!("the tmpfs at {path}: {why}")))?;
     Ok(if options.is_empty() { path.to_owned() } else { format!("{path}:{options}") })

@@ -14,7 +14,7 @@ const MTU: &str = "com.docker.network.driver.mtu";
 
 /// An entry of the file's `networks`.
 struct Network {
-    /// Stacks share a network by giving it the same name.
+    /// The network's name in the declarations. Stacks share a network by giving it the same name.
     name: String,
     is_external: bool,
     is_named: bool,

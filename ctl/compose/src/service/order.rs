@@ -1,5 +1,5 @@
-//! The services that a service waits for and restarts with: `depends_on`, `links`, and the one
-//! whose network it shares.
+//! Determines the services that a service waits for and restarts with: those in `depends_on` and
+//! `links`, and the one whose network it shares.
 
 use super::{Service, full_name};
 use crate::yaml::{Entry, Node, Value};

@@ -1,4 +1,4 @@
-//! The published ports of a service.
+//! Converts the Compose field `ports`.
 
 use super::Service;
 use crate::yaml::{FilePosition, Node, Value};
@@ -10,10 +10,10 @@ use std::{
     ops::RangeInclusive,
 };
 
-/// What a port takes in a declaration.
+/// The bytes that each port counts against the work limit for reading a stack.
 const PORT_BYTES: usize = 1024;
 
-/// With these for a port, the node chooses one.
+/// The values of a host port that let the node choose one.
 const ANY_PORT: [&str; 2] = ["", "0"];
 
 /// The UDP ports of SSDP, WS-Discovery and mDNS.
@@ -235,7 +235,8 @@ fn option(Port { inside, public, is_udp, at, is_host_mode }: Port) -> Json {
     fields.into_iter().chain([mode]).filter(|(_, value)| !value.is_null()).collect()
 }
 
-/// The TCP port in the container, if `expose` and `ports` name exactly one.
+/// Returns the container's TCP port if the Compose fields `expose` and `ports` together name
+/// exactly one.
 pub(crate) fn only(service: &Service) -> Option<u16> {
     let items = ["expose", "ports"]
         .into_iter()
@@ -339,6 +340,7 @@ fn is_udp(place: &FilePosition, protocol: &str) -> Result<bool, String> {
     }
 }
 
+/// Parses a port like `80` or a range like `80-90`. Returns `None` if it is invalid or includes 0.
 fn range(text: &str) -> Option<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let first: u16 = first.trim().parse().ok()?;

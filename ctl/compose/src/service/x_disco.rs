@@ -19,7 +19,7 @@ use disco_spec::{
 };
 use serde_json::{Map as Options, Value as Json, json};
 
-/// The fields inside options in which a number is text, too.
+/// The fields nested inside options whose values stay strings even if they look like numbers.
 const INNER_TEXTS: [&str; 2] = ["before", "labels"];
 
 /// Merges `x-disco` into the service's options. Call this last, because it overrides the other
@@ -109,7 +109,8 @@ pub(crate) fn read_volume_defaults(service: &mut Service) -> Result<(), String> 
     Ok(())
 }
 
-/// `volume`: an entry of the section `volumes`.
+/// Returns the options in the `x-disco` field of `volume`, an entry of the top-level `volumes`, or
+/// `None` if it has no such field.
 pub(crate) fn of_volume(service: &Service, volume: &Node) -> Result<Option<Json>, String> {
     let Some(node) = volume.field("x-disco") else { return Ok(None) };
     let Value::Map(_) = &node.value else {

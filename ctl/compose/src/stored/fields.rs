@@ -32,7 +32,8 @@ pub(crate) fn check_fields(
 /// secret set` cannot change.
 ///
 /// `path` has the keys that lead to `node`, without the name of the service. For example,
-/// `services.web.image` has the path `["services", "image"]`, and `service` is `Some("web")`.
+/// `services.web.image` has the path `["services", "image"]`, and `service` has the project-wide
+/// name, like `blog-web`.
 ///
 /// # Errors
 /// Fails if a field like `image`, which cannot hold a secret, uses a variable whose value only the

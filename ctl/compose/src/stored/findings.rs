@@ -8,43 +8,55 @@ use super::{Entry, Obstacle};
 use disco_model::projects::plan_line::PlannedChange;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// What reading the local files has found out about their variables. The plan and the cluster's
+/// next list of variables (the `Manifest`) are built from it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
+    /// The variables that the files use and that have a value, either local or stored.
     pub entries: Vec<Entry>,
-    /// The entries of the old manifest that this folder has taken out.
+    /// The entries of the deployed manifest that this checkout removes.
     pub dropped: Vec<Entry>,
-    /// New entries for `Manifest::removed`.
+    /// The removals to record in `Manifest::removed`, so that an outdated line in another checkout
+    /// cannot bring the variable back.
     pub removed: Vec<Entry>,
     pub verdicts: BTreeSet<(String, Verdict)>,
+    /// The variables that `disco secret set` cannot change everywhere, each with the reason.
     pub unreached: BTreeSet<(String, Obstacle)>,
-    /// Each variable in a field that takes no secret, with the service that has the field.
+    /// Each variable that is used in a field that cannot hold a secret, paired with the
+    /// project-wide name of the field's service.
     pub plain_text_uses: BTreeSet<(String, String)>,
-    /// For `Memory::digests`.
+    /// The name and digest of each local value that was read, which the next deploy compares
+    /// against to detect edits. The name of a variable from the shell begins with `$`.
     pub digests: BTreeSet<(String, String)>,
     /// The digest of each line of `.env`, whether it is used or not.
     pub env_line_digests: BTreeMap<String, String>,
-    /// The folder's edited value replaces that of `disco secret set`.
+    /// The variables whose value from `disco secret set` this deploy ends, by a local edit or with
+    /// `--remove-var`. Each has the time at which that value was set.
     pub ended_overrides: BTreeMap<String, u64>,
-    /// An empty line, which nobody has edited here, clears the stored values of these.
+    /// The variables whose stored value would be erased by a line like `NAME=` that the user has
+    /// not edited. The command asks before it does that.
     pub emptied: BTreeSet<String>,
-    /// The variables and files that the folder lacks, in stacks of which the manifest says nothing.
+    /// The variables and env files that this checkout lacks, where the manifest cannot tell whether
+    /// running services still have values from them.
     pub unknown: BTreeSet<String>,
-    /// The variables that leave a gap in a field that takes secrets.
+    /// The unset variables without a default that are used in a field that can hold a secret.
     pub gaps: BTreeSet<String>,
     /// Whether each `env_file` exists, by its stack and name.
     pub env_files: BTreeMap<(String, String), bool>,
 }
 
-/// What becomes of a variable in which the folder and the cluster differ.
+/// Which value is used for a variable that differs between this checkout and the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// The folder lacks it, so the stored value stays.
+    /// The variable is not set locally, so the stored value stays.
     Kept,
     /// The value of `disco secret set` stays.
     Overridden,
-    /// The line is outdated, so the stored value stays.
+    /// The local value is older than the cluster's, so the stored value stays.
     LocalIsOutdated,
+    /// The local value replaces the stored one.
     Replaces,
+    /// The local value is deployed, and the cluster had none.
     Adds,
 }
 
@@ -75,7 +87,7 @@ impl Findings {
         self.verdicts.contains(&(name.into(), verdict))
     }
 
-    /// Whether the cluster's value counts, and not the folder's.
+    /// Returns whether the cluster's value of the variable `name` is used instead of a local one.
     pub(super) fn uses_cluster_value(&self, name: &str) -> bool {
         let verdicts = [Verdict::Kept, Verdict::Overridden, Verdict::LocalIsOutdated];
         verdicts.into_iter().any(|verdict| self.has(name, verdict))

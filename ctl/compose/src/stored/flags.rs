@@ -9,13 +9,13 @@ use std::collections::BTreeSet;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VariableFlags {
-    /// These lines count as edited.
+    /// The variables whose local values are deployed even if the cluster has newer ones.
     pub send: BTreeSet<String>,
     pub remove: BTreeSet<String>,
 }
 
 impl VariableFlags {
-    /// Each word is a name, or several with commas between them.
+    /// Collects the arguments of both flags. Each argument is a name or a comma-separated list.
     pub fn new(send: &[String], remove: &[String]) -> VariableFlags {
         let names = |words: &[String]| {
             words.iter().flat_map(|word| word.split(',')).map(str::to_owned).collect()

@@ -15,16 +15,20 @@ pub(super) const DELETED: &str = "deleted";
 #[serde(default)]
 pub struct Memory {
     pub salt: String,
-    /// Of the values of each variable. The name of one from the shell begins with `$`.
+    /// The digests of each variable's local values at the last deploy that used it. The name of a
+    /// variable from the shell begins with `$`.
     pub digests: BTreeMap<String, BTreeSet<String>>,
-    /// The same for the lines of `.env` that no stack has used yet.
+    /// The digests of the lines in `.env` that no stack has used yet.
     pub unused: BTreeMap<String, String>,
-    /// When each line has last counted, by the cluster's clock. What was given later is newer.
+    /// When each local value was last in sync with the cluster, by the cluster's clock. A stored
+    /// value that was set after this time is newer.
     pub counted_ms: BTreeMap<String, u64>,
-    /// See `Manifest::replaced`. An edit still counts if its first apply has failed.
+    /// For each variable, the time of the `disco secret set` whose value this checkout has tried to
+    /// end. If that apply failed, the next one still ends it.
     pub replaced: BTreeMap<String, u64>,
-    /// For a line that was outdated before its edit: its digests then, and the time of the newer
-    /// value. If that value is back, the edit has failed, and undoing it is no further edit.
+    /// For each line that was outdated before the user edited it: its old digests, and the time of
+    /// the cluster's newer value. If the cluster still or again has that newer value, restoring the
+    /// old line does not count as an edit.
     pub before_edit: BTreeMap<String, (BTreeSet<String>, u64)>,
 }
 
@@ -182,7 +186,7 @@ impl Memory {
     }
 
     fn mark_in_sync(&mut self, name: &str, at_ms: u64) {
-        // A node of an earlier release tells no time.
+        // The time is 0 if the node is of an earlier release, which does not report it.
         if at_ms > 0 {
             self.counted_ms.insert(name.into(), at_ms);
         }

@@ -21,84 +21,98 @@ use disco_model::projects::variables::StoredVariables;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// `Known::checkout_id` of all commits, so that each may take out what an earlier one had.
+/// The `Known::checkout_id` of every automatic deploy from git. Because all commits share it, a
+/// commit can remove the variables that an earlier commit deployed.
 pub const GIT: &str = "git";
 
 /// Entries by their stack, env file and name.
 type EntriesByKey<'a> = BTreeMap<(&'a str, &'a str, &'a str), &'a Entry>;
 
-/// The default knows nothing, so that files are read as Compose reads them.
+/// What is known about a project's variables before its files are read: the cluster's list, this
+/// checkout's record of its last deploy, and the command's flags. The default is empty, so that
+/// only local values are used, as in Compose.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Known {
     pub cluster: StoredVariables,
     pub manifest: Manifest,
     pub memory: Memory,
-    /// This folder, as `Entry::giver` names it.
+    /// Identifies this checkout. It is stored in `Entry::giver` for each value that it deploys.
     pub checkout_id: String,
     pub flags: VariableFlags,
-    /// Only the names of services and volumes are wanted, so no missing value is an error.
+    /// Whether the command needs only the names of services and volumes. A missing variable is then
+    /// not an error.
     pub is_outline: bool,
 }
 
+/// The list of a project's variables that the cluster stores with each deployed version. It says
+/// which secrets hold the values, but does not contain them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Manifest {
     pub entries: Vec<Entry>,
     /// The variables that were removed, and when, so that no outdated line brings them back.
     pub removed: Vec<Entry>,
-    /// See `VariableUse::replaced_ms`.
+    /// For each variable, the time of the latest `disco secret set` whose value a deploy has
+    /// replaced or removed. Only a value that was set after this time still applies.
     pub replaced: BTreeMap<String, u64>,
-    /// The variables that `disco secret set` does not reach everywhere.
+    /// The variables that `disco secret set` cannot change everywhere, each with the reason.
     pub unreached: BTreeMap<String, Obstacle>,
-    /// An unset variable in `environment` makes a secret, which `disco secret set` can fill. In a
-    /// project of an earlier release, that would restart services.
+    /// Whether an unset variable in `environment` is deployed as a secret, which `disco secret set`
+    /// can fill in. False for projects from earlier releases, where that would restart services.
     pub fills_unset: bool,
-    /// False while services may have variables from an earlier release, which has noted none.
+    /// False while services may still have variables from an earlier release, which did not list
+    /// them.
     pub is_complete: bool,
-    /// Each `env_file` that a version has named, also if it was missing.
+    /// Each `env_file` that any deployed version has named, even if the file was missing.
     pub env_files: BTreeSet<String>,
     /// The variables of `entries` that the files no longer read.
     pub unused: BTreeSet<String>,
 }
 
-/// A variable that has a value.
+/// The record of one variable in the cluster's list. It does not contain the value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Entry {
     /// The stack's name, or its file if cluster.js gives it no name.
     pub stack: String,
-    /// The `env_file` that has it. Empty for `${NAME}`.
+    /// The `env_file` that sets the variable. Empty for a `${NAME}` in the Compose file.
     pub file: String,
     pub name: String,
-    /// The folder that has applied the value last.
+    /// The id of the checkout that deployed the value last.
     pub giver: String,
     pub place: Place,
-    /// Of the value, with `Comparison::salt`. `None`: an earlier release has given it.
+    /// A digest of the name and value, salted with `Comparison::salt`. `None` if an earlier release
+    /// deployed the value.
     pub digest: Option<String>,
     /// When the value has last changed. A rollback brings this time back along with the value.
     pub given_ms: u64,
 }
 
-/// Where the cluster has the value.
+/// Where the cluster stores the value of a variable.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Place {
+    /// The value cannot be read back from any secret.
     #[default]
     Nowhere,
+    /// The value is empty, and needs no secret.
     Empty,
+    /// The secret with this name is exactly the value.
     Secret(String),
+    /// The secret with this name contains the value, like a password in a URL.
     PartOf(String),
 }
 
-/// Why `disco secret set` does not reach a variable, ordered from the easiest to overcome.
+/// A reason why `disco secret set` cannot change a variable. The easiest to fix comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Obstacle {
-    /// It had no value, so no secret has a place for it.
+    /// The variable was unset or empty, and no secret records where its value belongs.
     Unset,
-    /// A file with variables builds another value from it.
+    /// An env file uses the variable inside another value, as in `URL=db://$PASSWORD@db`.
     Nested,
-    /// It is used in a field that takes no secret.
+    /// The variable is used in a field that cannot hold a secret, like `image`, or no secret holds
+    /// it as one replaceable piece.
     NoSecret,
 }
 
@@ -175,13 +189,18 @@ fn digest(salt: &str, text: &str) -> String {
 }
 
 impl Known {
-    /// 0: the node is of an earlier release.
+    /// Returns the cluster's time at its newest log entry, or 0 if the node is of an earlier
+    /// release.
     fn now_ms(&self) -> u64 {
         self.cluster.comparison.as_ref().map_or(0, |comparison| comparison.now_ms)
     }
 
-    /// `Entry::given_ms` for this apply. The clock stands still between log entries, and the value
-    /// must be newer than the lines of a folder that has just found nothing to change.
+    /// Returns the time with which this apply dates its changes, or 0 if the node is of an earlier
+    /// release.
+    ///
+    /// It is one millisecond after the cluster's time, which advances only with log entries.
+    /// Another checkout may just have marked its values as in sync at that time, and these changes
+    /// must count as newer.
     fn given_ms(&self) -> u64 {
         self.cluster.comparison.as_ref().map_or(0, |comparison| comparison.now_ms + 1)
     }
@@ -199,7 +218,7 @@ impl Known {
             || self.memory.is_undone(&stored.name, digest, stored.given_ms)
     }
 
-    /// Whether the manifest of a new version gives or removes a value.
+    /// Returns whether `next`, the manifest that this apply would store, sets or removes any value.
     pub fn is_changed_by(&self, next: &Manifest) -> bool {
         let mut entries = next.entries.iter().chain(&next.removed);
         self.cluster.comparison.is_some() && entries.any(|entry| entry.given_ms == self.given_ms())
@@ -236,13 +255,15 @@ impl Known {
         findings.entries.retain(|entry| affects_chosen(entry) || is_new(entry));
     }
 
-    /// See `Entry::digest`.
+    /// Returns the digest by which a local value is compared with the cluster's. Returns `None` if
+    /// the node is of an earlier release, which supplies no salt.
     fn digest(&self, name: &str, value: &str) -> Option<String> {
         let salt = hex::encode(self.cluster.comparison.as_ref()?.salt);
         Some(digest(&salt, &format!("{name}={value}")))
     }
 
-    /// See `VariableUse::replaced_ms`.
+    /// Returns the time of the latest `disco secret set` for `name` whose value this apply or an
+    /// earlier one has ended, or 0 if there is none.
     pub fn replaced_ms(&self, found: &Findings, name: &str) -> u64 {
         found.ended_overrides.get(name).or(self.manifest.replaced.get(name)).copied().unwrap_or(0)
     }
@@ -419,6 +440,7 @@ impl Known {
             && !is_named_by_remove_var
     }
 
+    /// Returns the record that this checkout saves after an apply with the findings `found`.
     pub fn next_memory(&self, found: &Findings) -> Memory {
         self.memory.after(found, &self.manifest.entries, self.now_ms())
     }

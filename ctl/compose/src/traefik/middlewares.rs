@@ -13,11 +13,12 @@ use disco_model::network::public::PublicName;
 use serde_json::{Value as Json, json};
 use std::collections::BTreeMap;
 
-/// Of one router, with the members of its chains.
+/// The most middlewares of one router, including the members of its chains.
 const STEPS_MAX: usize = 32;
 const SETTINGS_BYTES_MAX: usize = 32 * 1024;
-/// Settings of `headers` that set one header of the answer: to the value here if they are true, or
-/// else to their own.
+/// The settings of the `headers` middleware that each set one response header: the setting, the
+/// header, and its fixed value. A setting with a fixed value is a switch; any other gives the value
+/// itself.
 const HEADERS: [(&str, &str, Option<&str>); 10] = [
     ("framedeny", "x-frame-options", Some("DENY")),
     ("contenttypenosniff", "x-content-type-options", Some("nosniff")),
@@ -31,13 +32,13 @@ const HEADERS: [(&str, &str, Option<&str>); 10] = [
     ("featurepolicy", "feature-policy", None),
 ];
 
-/// By keys like `stripprefix.prefixes`.
+/// The settings of one middleware, by keys like `stripprefix.prefixes`.
 type Settings = BTreeMap<String, Text>;
 
 /// The middlewares that the labels of a stack define.
 #[derive(Default)]
 pub(crate) struct Middlewares {
-    /// `None`: its labels contradict each other.
+    /// The settings of each middleware, by its name. `None` if its labels contradict each other.
     defined: BTreeMap<String, Option<Settings>>,
     /// The services that `forwardauth` can reach, by their host names.
     hosts: BTreeMap<String, String>,
@@ -49,9 +50,9 @@ pub(crate) struct Middlewares {
 pub(crate) struct Effects {
     /// An object with options of a route.
     pub options: Json,
-    /// Whether plain HTTP is redirected.
+    /// Whether a `redirectscheme` middleware redirects plain HTTP.
     pub needs_https: bool,
-    /// The size of their settings.
+    /// The total size of the middlewares' settings.
     pub bytes: usize,
     prefixes: Vec<String>,
     redirect: Option<Redirect>,
@@ -240,6 +241,9 @@ impl Middlewares {
         Some(())
     }
 
+    /// Converts the `address` and the response `headers` of a `forwardauth` middleware into a
+    /// route's option `auth`. Returns `None` unless the address is an `http://` URL of a service in
+    /// this stack.
     fn auth(&self, address: &str, headers: Option<&str>) -> Option<Json> {
         let address = address.trim().strip_prefix("http://")?;
         let (host, path) = address.find('/').map_or((address, "/"), |at| address.split_at(at));
@@ -252,6 +256,7 @@ impl Middlewares {
 }
 
 impl Effects {
+    /// Returns whether the middlewares restrict access by address, password or an auth service.
     pub(crate) fn protects(&self) -> bool {
         ["allow", "auth", "password"].iter().any(|option| self.options.get(option).is_some())
     }

@@ -25,7 +25,7 @@ use rule::ROUTES_MAX;
 use serde_json::Value as Json;
 use std::{cell::RefCell, collections::BTreeMap};
 
-/// What the whole stack says about routes.
+/// The stack-wide settings and state for converting Traefik labels into routes.
 ///
 /// Each label becomes the following option of a route:
 ///
@@ -63,26 +63,29 @@ use std::{cell::RefCell, collections::BTreeMap};
 /// converted only if Disco has skipped a Traefik in the service's own stack.
 #[derive(Default)]
 pub(crate) struct Traefik {
-    /// Why no label of this stack counts.
+    /// If all Traefik labels of this stack are ignored, the reason.
     pub reason_to_ignore_labels: Option<&'static str>,
     /// Whether the project has a Traefik, which reads the labels itself.
     pub runs: bool,
+    /// Whether the stack has a Traefik service that Disco skips.
     pub is_left_out: bool,
     /// Whether a service needs `traefik.enable=true`.
     needs_enable: bool,
     middlewares: Middlewares,
-    /// The names that services have got so far, and whether they redirect.
+    /// The route names that the services converted so far have taken, and whether each redirects.
     reserved_names: RefCell<BTreeMap<PublicName, bool>>,
 }
 
 /// The service whose labels are read.
 pub(crate) struct LabelledService<'a> {
-    /// In the project.
+    /// The service's project-wide name, like `blog-web`.
     pub name: &'a str,
     pub labels: &'a [Pair],
+    /// The port for routers whose labels name none: the container's only port, or `PORT_OF_IMAGE`.
     pub only_port: Option<u16>,
     pub warn: &'a dyn Fn(&FilePosition, String),
-    /// See `Service::count_against_work_limit`.
+    /// Counts bytes against the limit on the work for reading one stack, and fails if it is
+    /// exceeded.
     pub count_against_work_limit: &'a dyn Fn(usize) -> Result<(), String>,
 }
 
@@ -164,7 +167,8 @@ impl Traefik {
         }
     }
 
-    /// Whether a middleware keeps visitors from the service, or may do so.
+    /// Returns whether any router of `service` has a middleware that restricts access, or one that
+    /// cannot be translated and so might.
     pub(crate) fn protects(&self, service: &LabelledService) -> Result<bool, String> {
         Ok(self
             .routers(service, &by_name(service.labels))?

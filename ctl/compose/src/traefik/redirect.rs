@@ -3,6 +3,7 @@
 
 use disco_model::network::public::PublicName;
 
+/// A redirect that replaces `from` with `to` at the start of a URL's host and path.
 pub(crate) struct Redirect {
     /// Whether `www.` may come before `from`.
     skips_www: bool,
@@ -40,8 +41,9 @@ impl Redirect {
         })
     }
 
-    /// Where the requests for this name go, which may be the name itself. `None`: they do not all
-    /// go to one name.
+    /// Returns where the requests for `name`, a host with a path prefix, are redirected. That is
+    /// `name` itself if the redirect does not match them. Returns `None` if it matches only some of
+    /// them, or the target is not a valid name.
     pub(crate) fn target(&self, name: &PublicName) -> Option<PublicName> {
         let address = format!("{name}/");
         let address = match address.strip_prefix("www.") {

@@ -10,25 +10,30 @@ use disco_spec::read_service;
 use serde_json::{Value as Json, json};
 use std::{cmp::Reverse, collections::BTreeMap};
 
-/// Stands for the image's `EXPOSE`, which only the cluster finds out.
+/// A marker for the port that the image exposes, which only the cluster can determine.
 pub(crate) const PORT_OF_IMAGE: u16 = 0;
+/// The usual names of Traefik's entry point for plain HTTP.
 const PLAIN: [&str; 2] = ["web", "http"];
+/// The usual names of Traefik's entry point for HTTPS.
 const SECURE: [&str; 2] = ["websecure", "https"];
 
+/// A Traefik router, and the routes of Disco's ingress that it becomes.
 pub(crate) struct Router<'a> {
     pub name: &'a str,
     pub place: &'a FilePosition,
-    /// `None`: the rule has more than hosts and path prefixes.
+    /// The hosts and path prefixes that the rule matches. `None` if it is missing or unsupported.
     pub names: Option<Vec<PublicName>>,
-    /// For each name, its entry of `routes`; or why the router cannot be published.
+    /// One entry of the option `public.routes` for each of `names`, or the reason why the router
+    /// cannot be published.
     pub routes: Result<Vec<Json>, String>,
-    /// To HTTPS, which the nodes do anyway.
+    /// Whether the router only redirects plain HTTP to HTTPS, which Disco's ingress does anyway.
     pub only_redirects: bool,
-    /// Whether a middleware keeps visitors out, or may do so.
+    /// Whether a middleware restricts access, or cannot be translated and so might.
     pub restricts_access: bool,
-    /// The router with the lowest rank gets a request.
+    /// Whether the router is for plain HTTP, and its priority. Of several routers that match a
+    /// request, the one with the lowest rank gets it.
     pub rank: (bool, Reverse<i64>),
-    /// The bytes of middlewares that were copied for it.
+    /// The size of the middleware settings that were copied into its routes, for the work limit.
     pub cost: usize,
     needs_https: bool,
     has_tls: bool,
@@ -110,8 +115,9 @@ impl<'a> Router<'a> {
         }
     }
 
-    /// Whether this router only sends the visitors of the host on to `other`, which may let fewer
-    /// of them in.
+    /// Returns whether this is a plain HTTP router that only redirects the requests for `host` to
+    /// the HTTPS router `other`. It must then not become a route, because `other` may restrict
+    /// access.
     pub(crate) fn redirects_to_https_router(&self, other: &Router, host: &str) -> bool {
         let (is_for_http, _) = self.rank;
         self.needs_https
@@ -208,14 +214,15 @@ fn add_service(
     Ok(())
 }
 
-/// By their names in small letters, because Traefik ignores their case.
+/// A service's labels, by their names in lower case, because Traefik ignores case in them.
 pub(crate) type Labels<'a> = BTreeMap<String, &'a Pair>;
 
 pub(crate) fn value<'a>(labels: &Labels<'a>, name: &str) -> Option<&'a str> {
     Some(&labels.get(name)?.value.as_ref()?.text)
 }
 
-/// The names that follow `prefix` in the labels, each with the place of one such label.
+/// Returns the names that follow `prefix` in the labels' keys, each with the position of one such
+/// label. For example, the prefix `traefik.http.routers.` gives the names of the routers.
 pub(crate) fn named<'a>(labels: &'a Labels, prefix: &str) -> BTreeMap<&'a str, &'a FilePosition> {
     labels
         .iter()

@@ -4,11 +4,13 @@
 
 use disco_model::network::public::PublicName;
 
-/// The most routers of a service, and the most names in a rule. They are compared with each other.
+/// The most routers of a service, and the most names in a rule. Routes are compared in pairs, so
+/// this limits the work.
 pub(crate) const ROUTES_MAX: usize = 32;
 
-/// The hosts and paths of a rule like ``(Host(`a`) || Host(`b`)) && PathPrefix(`/c`)``. `None`: it
-/// asks for anything else.
+/// Returns the hosts and path prefixes that a rule like
+/// ``(Host(`a`) || Host(`b`)) && PathPrefix(`/c`)`` matches. Returns `None` if it uses any other
+/// matcher, has an alternative without a host, or has too many alternatives.
 pub(crate) fn names_in(rule: &str) -> Option<Vec<PublicName>> {
     let rule: String = rule.chars().filter(|c| !c.is_whitespace()).collect();
     let mut rest = rule.as_str();
@@ -22,7 +24,7 @@ pub(crate) fn names_in(rule: &str) -> Option<Vec<PublicName>> {
     matches.into_iter().map(name).collect()
 }
 
-/// A host and a path prefix. `None`: any.
+/// A host and a path prefix that a request must match. `None` matches any.
 type Match<'a> = (Option<&'a str>, Option<&'a str>);
 
 /// Parses matchers joined by `&&` and `||` from the start of `rest`, and advances `rest` past them.

@@ -109,7 +109,9 @@ impl VariableTracker {
         self.known.memory.digest(&line)
     }
 
-    /// See `Findings::env_line_digests`.
+    /// Records a digest of each variable in `lines`, which come from `.env` or the files that
+    /// replace it. If a line is first used by a later deploy, its digest shows whether it was
+    /// edited.
     pub(crate) fn note_lines(&self, lines: &BTreeMap<String, String>) {
         let digests = lines.iter().map(|(name, value)| (name.clone(), self.line_digest(value)));
         self.findings.borrow_mut().env_line_digests.extend(digests);

@@ -41,15 +41,18 @@ pub(crate) struct VariableTracker {
     known: Known,
     stack: String,
     shell_names: BTreeSet<String>,
-    /// What each placeholder stands for, by its number.
+    /// For each placeholder, indexed by its number: the variable, and where the cluster has its
+    /// value.
     placeholders: Vec<(String, KeptValue)>,
-    /// What the cluster has, with its placeholder.
+    /// The variables that the cluster stores for this stack, each with its placeholder.
     stored: ByNameAndFile,
-    /// The values that were used.
+    /// The variables that the stack has used so far, each with its local value or placeholder.
     used_values: RefCell<ByNameAndFile>,
-    /// The variables that no placeholder can stand for, like one that makes several words.
+    /// The variables whose values the cluster cannot read back from a secret, for example because a
+    /// value is split into several words of a command.
     unrecoverable_names: RefCell<BTreeSet<String>>,
-    /// The placeholders that stand for held-back values inside other lines, with those values.
+    /// Maps each placeholder that has replaced an outdated `$NAME` inside a line of an env file to
+    /// the local value that it replaced.
     local_values_by_placeholder: RefCell<BTreeMap<String, String>>,
     /// The output, which goes into the plan that the user sees.
     findings: RefCell<Findings>,
@@ -146,15 +149,20 @@ impl VariableTracker {
         self.placeholders.len() - 1
     }
 
+    /// Returns whether the command needs only the names of services and volumes, so that a missing
+    /// variable is not an error.
     pub(crate) fn reads_only_names(&self) -> bool {
         self.known.is_outline
     }
 
+    /// Returns whether an unset variable in `environment` is deployed as a secret, so that
+    /// `disco secret set` can fill it in later. This is off for projects from earlier releases.
     pub(crate) fn can_fill_unset_later(&self) -> bool {
         self.known.manifest.fills_unset
     }
 
-    /// Whether a folder has ended an override of this variable.
+    /// Returns whether an earlier deploy has replaced or removed a value that `disco secret set`
+    /// gave to the variable `name`.
     pub(crate) fn has_replaced_override(&self, name: &str) -> bool {
         self.known.manifest.replaced.contains_key(name)
     }
@@ -168,6 +176,7 @@ impl VariableTracker {
                 .any(|(entry, _)| !entry.giver.is_empty() && entry.giver != self.known.checkout_id)
     }
 
+    /// Records a reason why `disco secret set` cannot change the variable `name` everywhere.
     pub(crate) fn record_secret_set_obstacle(&self, name: &str, obstacle: Obstacle) {
         self.findings.borrow_mut().unreached.insert((name.into(), obstacle));
     }
@@ -248,7 +257,7 @@ impl VariableTracker {
         self.findings.borrow_mut().verdicts.insert((name.into(), verdict));
     }
 
-    /// See `Findings::plain_text_uses`.
+    /// Records that `service` uses the variable `name` in a field that cannot hold a secret.
     pub(crate) fn record_plain_text_use(&self, name: &str, service: &str) {
         self.findings.borrow_mut().plain_text_uses.insert((name.into(), service.into()));
     }
@@ -257,7 +266,10 @@ impl VariableTracker {
         self.findings.borrow_mut().gaps.insert(name.into());
     }
 
-    /// See `Findings::unknown`.
+    /// Records that this checkout lacks the variable or env file `name`, so that the deploy can
+    /// check whether running services would lose values. That is needed only if the cluster's list
+    /// of variables is incomplete, or lists only other stacks, as after a rename. Compose's own
+    /// `COMPOSE_*` variables are ignored.
     pub(crate) fn record_missing_locally(&self, name: &str) {
         let manifest = &self.known.manifest;
         let may_be_renamed = !manifest.entries.is_empty()
