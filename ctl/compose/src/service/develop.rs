@@ -33,7 +33,7 @@ pub struct WatchRule {
 
 impl WatchRule {
     /// Creates the rule for a mounted `path` whose files are uploaded to the nodes. It names no
-    /// service, so a change applies all services again.
+    /// service, so a change redeploys all services that `disco up --watch` began with.
     pub fn of_upload(path: PathBuf) -> WatchRule {
         WatchRule { path, rebuilds: true, ..WatchRule::default() }
     }
