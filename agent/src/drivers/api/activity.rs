@@ -21,6 +21,7 @@ pub enum ActivityKind {
 pub struct Activity {
     note: Sender<()>,
     noted: Receiver<()>,
+    /// Whether a `ClientRequest` was noted since `wait` last returned.
     asked: Arc<AtomicBool>,
 }
 

@@ -48,7 +48,8 @@ impl Authorizer {
     }
 
     /// Returns a number that identifies the caller, if this node accepts it and it has the
-    /// certificate of a node or a person. Returns `None` for all other callers.
+    /// certificate of a node or a person. Returns `None` for all other callers, to which the server
+    /// applies a separate limit on connections.
     pub fn knows(&self, caller: &Caller) -> Option<u64> {
         match self.callers.check(caller).ok()?.principal {
             Principal::Node(node) => Some(node.0),
@@ -118,7 +119,8 @@ impl Authorizer {
         }
     }
 
-    /// Like `admin_or_manager`, but also accepts a deploy certificate with the permission `node`.
+    /// Checks that the caller may learn about the files on a node's machine. It must be an
+    /// administrator or a manager, or have a deploy certificate with the permission `node`.
     pub(crate) fn require_host_file_access<T>(
         &self,
         request: &Request<T>,
@@ -142,8 +144,8 @@ impl Authorizer {
         }
     }
 
-    /// Accepts managers, and every certificate of the list of administrators. The replica decides
-    /// what its holder may read.
+    /// Accepts managers, and users with any kind of certificate: administrator, deploy or
+    /// read-only. The replica (this node's cluster logic) decides what the caller may read.
     pub(crate) fn any_user_or_manager<T>(
         &self,
         request: &Request<T>,

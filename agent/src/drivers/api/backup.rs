@@ -37,7 +37,7 @@ use std::{io, sync::Arc};
 use tonic::{Status, Streaming};
 
 /// Makes the encrypted backup file, and returns it as a stream of pieces. The backup must include
-/// the log entry at `index`.
+/// the Raft log entry at `index`.
 ///
 /// # Errors
 /// This node has not applied the entry at `index` yet, or the cluster has no passphrase for
@@ -56,8 +56,9 @@ pub(super) async fn make(api: &Api, index: u64) -> Result<Replies<v1::BackupPiec
     Ok(Box::pin(stream::iter(starts.map(piece_at).map(Ok))))
 }
 
-/// Uploads the backup and its images to the backup storage, in the background. Reports the result
-/// to the replica as `BackupUploaded`.
+/// Uploads a backup of the cluster's state and its images to the storage that `access` names, in
+/// the background. Reports the result to the replica (this node's cluster logic) as
+/// `BackupUploaded`.
 pub fn upload(api: &Arc<Api>, id: u64, (access, backup): (RepositoryAccess, PlainBackup)) {
     let spawner = api.peers.spawner();
     let api = api.clone();
@@ -193,6 +194,7 @@ impl PlaceFiles for FolderOfNode {
     }
 }
 
+/// Encrypts the backup's content with its key, and returns the bytes of the backup file.
 fn sealed(PlainBackup { key, content, .. }: PlainBackup) -> io::Result<Vec<u8>> {
     let key = age::Key::from_bytes(key.as_bytes());
     let key = key.ok_or_else(|| {

@@ -41,17 +41,17 @@ use std::{
 };
 use tonic::{Status, Streaming};
 
-/// The shortest and the longest pause between two looks at a build that has not begun.
+/// The shortest and the longest pause between two checks of whether the build's task has started.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// After this long without output, check whether the build's service still exists.
 const SILENCE: Duration = Duration::from_secs(5);
 const PIECE: usize = 16 * 1024;
 
-/// The service of a build. Dropping this removes it.
+/// A running image build. Dropping this value removes the build's temporary service.
 ///
-/// A build that has begun needs no leader. The error code `unavailable` tells the client that
-/// another try may succeed.
+/// Once its task has started, a build continues even if the cluster has no leader. If the build
+/// fails with the error code `unavailable`, the client may succeed by trying again.
 ///
 /// A build reuses the base image's original gzip layers if 8 GiB or 40 % of the disk are free, and
 /// otherwise compresses them again. The manager checks the layers that it already has against their
@@ -235,6 +235,8 @@ impl Drop for Build {
     }
 }
 
+/// Returns the error for a build whose `service` disappeared before its task was seen running.
+/// Quotes the task's exit from the cluster's `events`, if it is there.
 fn not_started(service: &str, events: &[v1::Event]) -> Status {
     let task = format!("{service}.");
     let end =
@@ -248,8 +250,10 @@ fn gone() -> Status {
     refuse("unavailable", "the build's task or its node is gone; `disco events` says why")
 }
 
-/// Writes with an administrator's rights, so the caller's must have been checked. Returns the index
-/// of the log entry.
+/// Has the leader apply `op` to the cluster's state, and returns the index of its Raft log entry.
+/// `sender` is the user's public key, for the event log.
+///
+/// The write has an administrator's rights, so check the user's rights before calling this.
 pub(super) async fn write(api: &Api, sender: Option<&[u8]>, op: Op) -> Result<u64, Status> {
     let write = v1::WriteRequest {
         client: u64::from_be_bytes(disco_pki::random_bytes()),

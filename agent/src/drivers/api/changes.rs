@@ -18,7 +18,8 @@ impl StateWatchers {
         });
     }
 
-    /// Registers a watcher. `None`: there are already `WATCHERS_MAX`.
+    /// Registers a watcher, and returns the channel that signals state changes to it. Dropping the
+    /// receiver unregisters it. Returns `None` if there are already `WATCHERS_MAX` watchers.
     pub(crate) fn subscribe(&self) -> Option<Receiver<()>> {
         let mut watchers = self.watchers();
         watchers.retain(|watcher| !watcher.is_closed());

@@ -60,8 +60,8 @@ pub(super) const COPY: &str = "copy";
 pub(super) const SERVE_REPOSITORY: &str = "keep";
 pub(super) const PRUNE: &str = "prune";
 pub(super) const FETCH: &str = "fetch";
-/// Like `SERVE_REPOSITORY`, for the repository of an earlier cluster. `VolumeAsk.folder` is its
-/// whole path.
+/// Like `SERVE_REPOSITORY`, but read-only, for a repository that an earlier cluster has left.
+/// `VolumeAsk.folder` is the repository's whole path.
 const READ: &str = "read";
 /// Like `PRUNE`, for the cluster backup and its images.
 pub(super) const CLUSTER_BACKUP: &str = "place";
@@ -72,7 +72,8 @@ const QUEUED_MESSAGES_MAX: usize = 4;
 /// leader aborts the copy.
 const SIGN_EVERY: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// How long a copy may go on without a request. A search for changes in a large volume makes none.
+/// How long a copy may go on without any data to relay. The limit is long, because a backup sends
+/// nothing while it scans a large volume for changes.
 const STILL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// How long the command `backup.before` may take.
 const BEFORE_MAX: Duration = Duration::from_secs(3600);
@@ -235,7 +236,8 @@ pub(super) async fn password(api: &Api, repository: u64) -> Result<String, Statu
     Ok(disco_copies::RepositorySecret(secret).password())
 }
 
-/// Deletes a repository that is stored on this node.
+/// Deletes the backup repository with the number `repository` from this node. `custom_folder` is
+/// the folder that the user has chosen for backups, or is empty for the default folder.
 ///
 /// # Errors
 /// A disk error occurred.
@@ -400,7 +402,8 @@ impl CopyEndpoint {
         Ok(CopyEndpoint { what: description, input, outputs, last_message_at: Instant::now() })
     }
 
-    /// Creates an endpoint that is served within this process.
+    /// Creates an endpoint that is served within this process. `serve` gets the stream of messages
+    /// that are sent to the endpoint, and returns its replies. `what` names the endpoint in errors.
     pub(super) fn new(
         what: &'static str,
         serve: impl FnOnce(RequestStream) -> VolumeReplies,
@@ -488,7 +491,8 @@ impl CopyEndpoint {
         }
     }
 
-    /// The next message that is no keepalive.
+    /// Returns the next message, skipping keepalives. Fails if the endpoint sends nothing at all
+    /// for `SILENCE_MAX`.
     pub(super) async fn answer(&mut self) -> Result<Vec<u8>, Status> {
         loop {
             let piece = proto::with_timeout(SILENCE_MAX, self.next()).await;
@@ -499,6 +503,7 @@ impl CopyEndpoint {
         }
     }
 
+    /// Fails if the endpoint has sent nothing, not even a keepalive, for `SILENCE_MAX`.
     fn check(&self) -> Result<(), Status> {
         if self.last_message_at.elapsed() > SILENCE_MAX {
             Err(gone(self.what, "does not answer any more"))

@@ -25,7 +25,8 @@ use std::{
 use tonic::Status;
 
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The leader forgets a call after three minutes.
+/// The time limit for measuring a folder. It is below the three minutes after which the leader
+/// stops waiting for the result.
 const MEASURE_MAX: Duration = Duration::from_secs(150);
 
 /// Lists what takes up disk space on this node, as the daemon and the runner measure it. Empty
@@ -66,8 +67,9 @@ fn of_daemon(data_dir: &Path) -> Vec<DiskUse> {
     items
 }
 
-/// Returns two subsets of the host `paths`: those that exist and are not empty folders, and those
-/// on a network share. The scheduler uses this to run a service on a node that has its files.
+/// Returns two subsets of the host `paths`: those that have data, and those on a network share. A
+/// path has data if it is a file, or a folder with more than placeholders like `.gitkeep`. The
+/// scheduler uses this to run a service on a node that has its files.
 ///
 /// A service can also need a device, so an entry may instead be a Container Device Interface (CDI)
 /// name like `nvidia.com/gpu=all`. It is in the first subset if this node has that device.
@@ -125,7 +127,8 @@ pub(super) async fn sum_up(api: &Api, query: &v1::FolderQuery) -> Option<(Vec<u6
     if let Ok(sums) = api.runner.folder_sums(&query.path).await {
         return sums;
     }
-    // An older runner does not know the request.
+    // The runner, the privileged process that runs containers, has failed or is too old for this
+    // request. Read the folder with the daemon's own rights instead.
     let path = PathBuf::from(&query.path);
     helpers::unblock(move || sums::of(&path)).await.ok()
 }

@@ -120,6 +120,7 @@ fn task_named<'a>(status: &'a v1::Status, id_or_service: &str) -> Result<&'a v1:
     })
 }
 
+/// Returns the number in a task's name, such as 3 for `web.3`.
 fn number_of(task: &str) -> Option<u64> {
     task.rsplit('.').next()?.parse().ok()
 }
@@ -289,6 +290,8 @@ impl ReplyReader {
     }
 }
 
+/// Converts a message of the child process that copies files into a reply for the client. The
+/// child's report of a failure becomes an error.
 fn output_of(output: FilesOutput) -> Result<Out, Status> {
     match output {
         FilesOutput::Ready => Ok(Out::Ready(v1::Done {})),

@@ -50,7 +50,7 @@ pub(super) async fn newest_image(
 
     // Uploaded images are listed under their normalized (full) names.
     let pushed = status.images.iter().find(|image| image.name == full_name(name));
-    // Only images that Disco builds have an owning project in their name.
+    // Only an image that is made from a project's folder has that project in its name.
     let is_built_from_project_files = owner(name).is_some();
     let digest = match pushed {
         // An image like `./app` changes only through `disco apply`, so report it as up to date. A

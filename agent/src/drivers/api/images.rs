@@ -72,7 +72,8 @@ pub(super) async fn documents(
     Ok(v1::ImageDocumentsReply { documents, pushed })
 }
 
-/// Streams one file of an image. The file comes from this node, or is forwarded from another node.
+/// Streams one file of an image, such as a layer, to another node. The file comes from this node,
+/// or is forwarded from another node.
 ///
 /// # Errors
 /// `busy`: this node is already sending the maximum number of files. `not_found`: no node has the

@@ -34,7 +34,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 const GRACE: Duration = Duration::from_secs(2);
 
 impl Api {
-    /// Returns the answer of this node or of the leader.
+    /// Answers `request` with the rights of `principal`. Forwards it to the leader if this node
+    /// cannot answer it.
     ///
     /// # Errors
     /// The request was refused. The status is `UNAVAILABLE` if no leader could be reached in time.
@@ -123,7 +124,9 @@ impl Api {
         Box::pin(self.forward_to(leader, &address, principal, sender, request)).await
     }
 
-    /// Answers a request that another node has forwarded.
+    /// Answers a request that another node has forwarded, with the rights of the original caller,
+    /// `principal`. Never forwards it again. `sender` is that caller's public key, for the event
+    /// log.
     ///
     /// # Errors
     /// The request was refused. The error code is `elsewhere` if another node is the leader.

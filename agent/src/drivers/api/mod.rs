@@ -172,6 +172,8 @@ impl Api {
         let api = self.clone();
         let api_for_check = self.clone();
         Routes::new(limits)
+            // Callers that may deploy get a higher limit on the size of a request, because a
+            // deployment has all the files of a project's script.
             .versions_from(move |caller| {
                 let request = tonic::Request::from_parts(Default::default(), caller.clone(), ());
                 api_for_check.authorizer.admin_manager_or_deployer(&request, "apply").is_ok()

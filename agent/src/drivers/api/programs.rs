@@ -35,6 +35,7 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
 const QUEUED_MESSAGES_MAX: usize = 4;
 /// The limit for the content of a compressed piece.
 const INFLATED_BYTES_MAX: usize = 64 * 1024;
+/// The allowed lengths of a trial, in seconds.
 const WITHIN_S: std::ops::RangeInclusive<u32> = 10..=3600;
 /// Refusal code: the node does not have the program. The caller can send it with `KeepProgram` and
 /// try again.
@@ -154,6 +155,8 @@ impl Api {
         }
     }
 
+    /// Sends this node's copy of the binary `digest` to `node`. Fails with `NO_PROGRAM` if this
+    /// node does not have it.
     async fn send_program(
         &self,
         node: NodeId,
@@ -283,6 +286,7 @@ impl Api {
         }
     }
 
+    /// Runs `act` on this node's store of binaries, on a helper thread because it uses the disk.
     async fn change_programs<T: Send + 'static>(
         &self,
         act: impl FnOnce(&ProgramStore) -> io::Result<T> + Send + 'static,
@@ -386,6 +390,7 @@ fn digest(text: &str) -> Result<Digest, Status> {
     Digest::parse(text).ok_or_else(|| invalid("sha256", text))
 }
 
+/// Converts an error from the store of binaries to a gRPC refusal.
 fn refused(error: io::Error) -> Status {
     match error.kind() {
         io::ErrorKind::NotFound => refuse(NO_PROGRAM, error.to_string()),
@@ -396,6 +401,8 @@ fn refused(error: io::Error) -> Status {
     }
 }
 
+/// Returns the next piece of an upload, or `None` at its end. Fails if none arrives within
+/// `PIECE_TIMEOUT`.
 pub(super) async fn next<T>(pieces: &mut Streaming<T>) -> Result<Option<T>, Status> {
     let timeout = async {
         async_io::Timer::after(PIECE_TIMEOUT).await;

@@ -62,9 +62,11 @@ struct Push {
     api: Arc<Api>,
     /// The image's full name.
     name: String,
-    /// See `ImagePiece::joins`.
+    /// If set, the image may be for any CPU architecture, and is combined with the listed images
+    /// for other architectures into one multi-platform image.
     joins: Option<Vec<Digest>>,
-    /// See `ImagePiece::resumable`.
+    /// The digest and size of the archive, if an administrator's client has announced them. The
+    /// archive is then saved to disk as it arrives, so that an interrupted push can resume.
     resumable: Option<Blob>,
     /// The caller may read every image of the cluster.
     is_admin: bool,
@@ -164,6 +166,7 @@ pub(super) async fn push(
 }
 
 impl Push {
+    /// Sends a progress message to the client.
     async fn tell(&self, progress: Progress) {
         // If this fails, the user has closed the connection, and the work is cancelled.
         let _ = self.progress_sender.send(Ok(v1::PushProgress { progress: Some(progress) })).await;
@@ -216,9 +219,8 @@ impl Push {
             }
         };
 
-        // Only an administrator may reuse the layers of any image. Others could read another
-        // project's data that way.
-        // `None` means that there is no restriction.
+        // Only an administrator may reuse the layers of any image. Anyone else could read another
+        // project's data that way. `None` means that there is no restriction.
         let readable = if self.is_admin { None } else { Some(related) };
         let image = self.receive(archive, readable).await?;
         let (managers, missing) = self.copy_to_managers(&image).await?;
@@ -273,7 +275,8 @@ impl Push {
     }
 
     /// Returns the images whose layers the upload may leave out, because the manager has them: the
-    /// previous image of this name, and the project's 15 newest other images.
+    /// previous image of this name, and then the newest other images of the same project, up to
+    /// `RELATED_MAX` in all. Images without a project count as one project.
     ///
     /// `docker save` still writes the whole image, and before Docker 25 each skipped layer passes
     /// through `TMPDIR`. An archive that is compressed as a whole is sent in full.

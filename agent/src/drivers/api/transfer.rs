@@ -17,11 +17,12 @@ use tonic::Status;
 
 /// A file is copied in parts of this size, because each part is held in memory.
 const PART_BYTES: u64 = 8 * PIECE_BYTES as u64;
-/// Enough to list a million files.
+/// The limit on the answer messages to one request. It is enough to list a million files.
 const ANSWERS_MAX: usize = 1024;
 const CONFIG: &str = "config";
 
-/// Carries out the order, and reports the result to the replica as `Transferred`. Dropping the task
+/// Starts copying a backup repository to the node or bucket that `order` names, and reports the
+/// result to the replica (this node's cluster logic) as `Transferred`. Dropping the returned task
 /// stops the work.
 pub(crate) fn carry_out(api: &Arc<Api>, order: TransferOrder) -> smol::Task<()> {
     let (api, spawner) = (api.clone(), api.peers.spawner().clone());
@@ -137,6 +138,7 @@ impl RepositoryClient {
         Ok(files)
     }
 
+    /// Reads up to `PART_BYTES` of the file `name` from the offset `from`, as a list of pieces.
     async fn read(&mut self, name: &str, from: u64) -> Result<Vec<Vec<u8>>, Status> {
         let get = FileRequest::Get { name: name.into(), from, length: PART_BYTES };
         let piece = |answer| match answer {
@@ -146,6 +148,7 @@ impl RepositoryClient {
         self.call(get).await?.into_iter().map(piece).collect()
     }
 
+    /// Sends `pieces` as the next data of the file that a `Put` request has announced.
     async fn write(&mut self, pieces: Vec<Vec<u8>>) -> Result<(), Status> {
         for piece in pieces {
             self.send(FileRequest::Data(piece)).await?;

@@ -352,6 +352,8 @@ fn call_runner(api: Arc<Api>, request: v1::VolumeAsk, pieces: RequestStream) -> 
     })
 }
 
+/// Converts the runner's answer to an error. A successful answer gets here only if it came before
+/// the end of the upload, so it is an error too.
 fn refused(answer: VolumeAnswer) -> Status {
     match answer {
         VolumeAnswer::Refused(why) => refuse("invalid", why),
@@ -471,7 +473,7 @@ async fn write(
     }
 }
 
-/// The ready node with the fewest volumes.
+/// Returns the id and the address of the ready node with the fewest volumes.
 fn node_with_fewest_volumes(status: &v1::Status) -> Result<(NodeId, String), Status> {
     let ready = status.nodes.iter().filter(|node| node.state == NodeState::Ready.as_str());
     let volumes =

@@ -30,8 +30,10 @@ struct Watcher {
 /// Completes the error message "only administrators and managers may …".
 pub(super) const WHAT: &str = "watch the cluster's state";
 
-/// The stream of results; it ends with the first error. The caller is authorized again before each
-/// answer, because the caller may have been removed from the cluster in the meantime.
+/// Returns a stream with the result of `request`: once at the start, and then whenever it changes.
+/// `changes` signals changes of the cluster's state. The stream ends with the first error. The
+/// caller is authorized again before each answer, because the caller may have been removed from the
+/// cluster in the meantime.
 pub(super) fn stream(
     api: Arc<Api>,
     caller: Request<()>,
@@ -75,6 +77,7 @@ impl Watcher {
         }
     }
 
+    /// Waits for `GAP`, and then until the state changes or `CHECK_INTERVAL` has passed.
     async fn wait(&self) {
         async_io::Timer::after(GAP).await;
         let changed = async {

@@ -97,8 +97,8 @@ async fn fill(channel: &Channel, request: v1::VolumeAsk, mut child: Child) -> Re
     Err(ended_early())
 }
 
-/// Downloads all files of the volume with this `name` and `number` as an archive, and pipes it into
-/// `child`. Fails if the download breaks off or the child fails.
+/// Downloads all files of the volume with this `name` and `number` (its unique id) as an archive,
+/// and pipes it into `child`. Fails if the download breaks off or the child fails.
 async fn read(
     channel: &Channel,
     name: String,
@@ -142,6 +142,8 @@ async fn read(
     Ok(writer.join().expect("the thread does not panic")?)
 }
 
+/// Sends the volume request `ask` to the node, followed by the messages from `rest`, and returns
+/// the node's replies.
 async fn open(
     channel: &Channel,
     ask: v1::VolumeAsk,

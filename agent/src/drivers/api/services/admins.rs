@@ -28,7 +28,9 @@ const APPLIED_WITHIN: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Api {
-    /// Issues a certificate. Returns the administrator's name and the certificate (DER).
+    /// Issues a user's certificate for the signing request in `request`, with full, read-only or
+    /// deploy rights. Returns the name under which the cluster lists the user (empty if it keeps no
+    /// list yet), and the certificate (DER).
     ///
     /// # Errors
     /// The caller is not allowed to issue certificates, the request is invalid, or the cluster
@@ -86,8 +88,8 @@ impl Api {
         Ok((name, signed.map_err(signing_error)?))
     }
 
-    /// Returns the newest kind of command that the cluster allows, as far as this node knows. The
-    /// number never decreases.
+    /// Returns the cluster's feature level, as far as this node knows: the newest format version
+    /// ("kind") of commands that its Raft log may contain. The number never decreases.
     async fn kinds_allowed(&self) -> Result<u32, Status> {
         match self
             .replica
@@ -148,6 +150,8 @@ impl Api {
         Ok((issued.name, issued.stamp_ms))
     }
 
+    /// Whether this node's list of administrators has the public `key`. Also true if the cluster
+    /// keeps no such list.
     fn lists(&self, key: &[u8]) -> bool {
         self.authorizer.admins().is_none_or(|admins| admins.keys.iter().any(|known| known.0 == key))
     }

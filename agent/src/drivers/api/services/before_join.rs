@@ -1,5 +1,6 @@
 //! The API of a node that does not belong to a cluster yet. It has one method, `join`, which
-//! refuses every caller. The refusal contains this node's id.
+//! refuses every caller. The refusal contains this node's id, so that new nodes that start together
+//! can agree that the one with the lowest id creates the cluster.
 
 use disco_model::base::ids::NodeId;
 use proto::{Routes, ServerLimits, v1, wire::refusal::unformed};

@@ -88,6 +88,7 @@ impl Disco for DiscoService {
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::ReadReply, Status>> + Send>>;
 
+    /// Streams the result of a query: once at the start, and then whenever it changes.
     async fn watch(
         &self,
         request: Request<v1::ReadRequest>,
@@ -101,6 +102,7 @@ impl Disco for DiscoService {
         Ok(Response::new(Box::pin(stream)))
     }
 
+    /// Serves `disco plan`: has the leader compute what a deployment would change.
     async fn plan(
         &self,
         request: Request<v1::PlanRequest>,
@@ -191,8 +193,9 @@ impl Disco for DiscoService {
         let api = self.0.clone();
         let (caller, query) = split_caller(request);
         // Check that the caller may read this service's logs, and get the identity under which to
-        // look up its tasks. That is the caller's own, except for the service that deploys the
-        // caller's project from git, which only an administrator can see.
+        // look up its tasks. That is normally the caller's own. For the service that deploys the
+        // caller's project from git, it is an administrator's, because the caller cannot see that
+        // service.
         let principal = log_reader(&api, principal, &query.service).await?;
         let check_access =
             move || api.authorizer.admin_manager_or_deployer(&caller, "read logs").map(drop);
@@ -202,6 +205,7 @@ impl Disco for DiscoService {
         )))
     }
 
+    /// Receives a new `discod` binary for an upgrade, and stores it on this node.
     async fn keep_program(
         &self,
         request: Request<tonic::Streaming<v1::ProgramPiece>>,
@@ -210,6 +214,7 @@ impl Disco for DiscoService {
         self.0.keep_program(request.into_inner()).await.map(Response::new)
     }
 
+    /// Carries out one step of `disco upgrade` on the node that the request names.
     async fn program(
         &self,
         request: Request<v1::ProgramRequest>,
@@ -252,6 +257,8 @@ impl Disco for DiscoService {
 
     type UsageHistoryStream = logs::Replies<v1::HistoryReply>;
 
+    /// Streams the services' per-minute usage from all nodes, for as long as the caller keeps its
+    /// access.
     async fn usage_history(
         &self,
         request: Request<v1::HistoryRequest>,

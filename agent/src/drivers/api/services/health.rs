@@ -21,8 +21,9 @@ use std::{
 use tonic::{Request, Response, Status};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A leader that is silent for this long counts as none.
+/// If the leader does not answer within this time, the node counts as having no leader.
 const PATIENCE: Duration = Duration::from_secs(3);
+/// A worker counts as reaching a leader for this long after a leader has answered its report.
 const ORDERS_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// When a leader has last answered a report of this node.
@@ -72,7 +73,9 @@ impl NodeHealth {
             // report.
             return api.last_orders.at().is_some_and(|at| at.elapsed() < ORDERS_AGE_MAX);
         }
-        // The smallest read that a majority must confirm.
+        // Send a read that is not `stale`, so that a majority of the managers must confirm the
+        // leader. To keep it cheap, ask for events after the highest possible id, of which there
+        // are none.
         let query =
             Some(v1::read_request::Query::Events(v1::EventsQuery { after: u64::MAX, limit: 1 }));
         api.route_to_leader(Principal::Admin, Wire::Read(v1::ReadRequest { stale: false, query }))

@@ -169,9 +169,11 @@ impl Peer for PeerService {
                 calls_back,
                 log,
             } => {
-                // An edition identifies the last reply that the caller has, so that it need not be
-                // sent again. A node of release 0.2.0 knows no editions, and expects its lease in
-                // the orders.
+                // `known_edition` works like an HTTP ETag: it identifies the last reply that the
+                // caller has, so that an unchanged reply need not be sent again. The lease (how
+                // long the caller may run tasks that can fail over) is sent separately, so that the
+                // orders can stay unchanged. A node of release 0.2.0 knows no editions, and expects
+                // its lease in the orders.
                 let lease = if known_edition.is_some() { orders.lease.take() } else { None };
                 let reply = to_proto::report_reply(
                     leader,
@@ -185,7 +187,8 @@ impl Peer for PeerService {
                 let reply =
                     v1::ReportReply { log: codec::encode(&log), calls_back, lease, ..reply };
 
-                // A reply with the tables is large and never repeats, so the node need not keep it.
+                // Use editions only for a reply that leaves out the routing tables. A reply with
+                // the tables is large and never repeats, so the caller need not cache it.
                 let may_repeat = orders.tables.is_some_and(|tables| tables.are_left_out);
                 Ok(Response::new(match known_edition {
                     Some(edition) if may_repeat => unchanged_replies::abridge(reply, edition),
@@ -203,6 +206,7 @@ impl Peer for PeerService {
         }
     }
 
+    /// Returns the caller's data. Other nodes use this to test whether they can reach this node.
     async fn echo(&self, request: Request<v1::EchoData>) -> Result<Response<v1::EchoData>, Status> {
         self.0.authorizer.node(&request)?;
         Ok(Response::new(request.into_inner()))
@@ -255,6 +259,7 @@ impl Peer for PeerService {
 
     type TaskLogsStream = logs::Lines;
 
+    /// Streams this node's log lines to a manager, which merges them with those of other nodes.
     async fn task_logs(
         &self,
         request: Request<v1::LogsRequest>,
@@ -282,6 +287,7 @@ impl Peer for PeerService {
         )
     }
 
+    /// Tells this node, at a manager's request, that it is no longer a member of the Raft group.
     async fn discharge(
         &self,
         request: Request<v1::RemoveMemberRequest>,
@@ -293,6 +299,8 @@ impl Peer for PeerService {
         )
     }
 
+    /// Signs a new certificate for the calling node's existing key. Fails unless this node has the
+    /// CA's key, which only managers do.
     async fn renew(
         &self,
         request: Request<v1::RenewRequest>,
@@ -495,6 +503,7 @@ impl PeerService {
         }
     }
 
+    /// Converts the replica's answer to a membership change into an empty reply or a refusal.
     fn settled(&self, answer: Answer) -> Result<Response<Done>, Status> {
         match answer {
             Answer::Written { .. } => Ok(Response::new(Done {})),

@@ -130,8 +130,9 @@ pub(crate) struct FoundTask {
     pub unreachable: Option<String>,
 }
 
-/// Chooses the error to return after a call to the task's node has failed. `unreachable` is
-/// [`FoundTask::unreachable`].
+/// Chooses the error to return after a call to the task's node has failed with `status`. If the
+/// node was unavailable, prefers `unreachable`, the leader's explanation of why it cannot connect
+/// to that node.
 pub(crate) fn explain(unreachable: Option<String>, status: Status) -> Status {
     match unreachable {
         Some(why) if status.code() == Code::Unavailable => refuse("unavailable", why),
@@ -139,7 +140,8 @@ pub(crate) fn explain(unreachable: Option<String>, status: Status) -> Status {
     }
 }
 
-/// Serves a manager's request. The task must be running on this node.
+/// Serves a `disco exec` request that a manager has forwarded. The task must be running on this
+/// node.
 ///
 /// # Errors
 /// The task is not running on this node, or the program cannot run.
@@ -151,7 +153,8 @@ pub(crate) async fn here(
     run(api, start, options, input).await
 }
 
-/// The first message of a request.
+/// Builds the first message of an exec request for another node. Each option has its own message
+/// type, and the plain `Start` is used if there are none.
 fn first_input(start: v1::ExecStart, options: ExecOptions) -> In {
     match options.user {
         user if options.is_detached => In::StartDetached(v1::ExecStartAs {
@@ -273,7 +276,8 @@ pub(super) fn number_of(task: &str) -> Result<TaskNumber, Status> {
     number.map(TaskNumber).ok_or_else(|| invalid("task", task))
 }
 
-/// Wakes the task if it sleeps. It stays awake until the result is dropped.
+/// Wakes the task if it sleeps, which means that it was stopped for being idle. It stays awake
+/// until the result is dropped.
 pub(super) async fn keep_awake(api: &Api, task: TaskNumber) -> Result<impl Send + use<>, Status> {
     api.links
         .keep_awake(task)

@@ -204,6 +204,7 @@ impl NodeSource {
     }
 }
 
+/// Returns the message for the client about a node whose history cannot be read.
 fn explain(error: Status) -> String {
     match error.code() {
         Code::Unimplemented => "it has an older release, which keeps no history".into(),

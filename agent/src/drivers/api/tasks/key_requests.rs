@@ -23,8 +23,9 @@ use tonic::Status;
 const USAGE: &str =
     "this socket answers GET, PUT and DELETE of /keys/NAME, and GET of /keys?prefix=TEXT";
 
-/// Client ids that are free, each with its next sequence number. The state remembers only so many
-/// clients, so writes must share them.
+/// The client ids that no write is using, each with its next sequence number. The cluster
+/// recognizes a retried write by this pair. It remembers only a limited number of clients, so ids
+/// are reused.
 pub(super) type ClientIdPool = Arc<Mutex<Vec<(u64, u64)>>>;
 
 #[derive(Clone)]
@@ -161,6 +162,7 @@ impl RequestingTask {
         outcome.recv().await.map_err(|_| wrong_reply())?.map(|()| Response::default())
     }
 
+    /// Has the leader answer `request` with the rights of the task.
     async fn settle(&self, request: Wire) -> Result<Reply, Status> {
         self.api.route_to_leader(Principal::Task(self.api.node, self.task), request).await
     }

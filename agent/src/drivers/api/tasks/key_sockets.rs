@@ -177,6 +177,7 @@ fn serve_keys(listener: Async<UnixListener>, asker: RequestingTask) -> smol::Tas
     spawner.0.spawn(accept(listener, CONNECTIONS_MAX, spawner.clone(), serve))
 }
 
+/// Serves a task's requests to the emulated Docker API, until the result is dropped.
 fn serve_docker(listener: Async<UnixListener>, api: &Arc<Api>, task: TaskNumber) -> smol::Task<()> {
     let spawner = api.peers.spawner();
     let docker = DockerApi::new(api.clone(), task);
@@ -231,7 +232,7 @@ async fn accept<F>(
     loop {
         let permit = permits.acquire_arc().await;
         let Ok((stream, _)) = listener.accept().await else {
-            // No descriptor is free.
+            // The process has probably run out of file descriptors, so wait before trying again.
             Timer::after(Duration::from_secs(1)).await;
             continue;
         };

@@ -32,7 +32,7 @@ use tonic::{Code, Status};
 pub(crate) type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 pub(crate) type Lines = Replies<v1::LogLine>;
 
-/// How long to wait for a silent node when lines from other nodes are ready.
+/// How long the merge waits for a node's next line when lines from other nodes are ready.
 const SILENCE: Duration = Duration::from_millis(300);
 /// How often to check whether the service now has tasks on additional nodes, and whether the reader
 /// is still authorized.
@@ -378,8 +378,8 @@ impl Merge {
     }
 }
 
-/// Whether a task of a removed service is still stopping, and so may write more. The status does
-/// not list such tasks.
+/// Whether a task of the removed `service` is still stopping, and so may write more log lines. The
+/// cluster's status does not list such tasks, so this looks in the nodes' usage reports.
 async fn still_runs(api: &Arc<Api>, service: &str) -> bool {
     let nodes = usage::everywhere(api).await.unwrap_or_default().nodes;
     nodes

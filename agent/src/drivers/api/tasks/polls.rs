@@ -13,7 +13,8 @@ use disco_model::{
 };
 use std::{sync::Arc, time::Duration};
 
-/// A task that is just starting, or a busy runner, may miss the signal.
+/// The pause before the signal is repeated. A task that is just starting, or a busy runner, may
+/// miss it.
 const SIGNAL_AGAIN: Duration = Duration::from_secs(1);
 
 /// Sends the signal to poll to each of the `watchers`, in the background. Repeats it until the

@@ -60,7 +60,8 @@ struct Reading {
     follower: Follower,
     follow: bool,
     is_over: bool,
-    /// Whether the reader still has to learn if older requests were dropped.
+    /// Whether the client wants a notice if older requests were dropped. Cleared after the first
+    /// page.
     reports_dropped: bool,
 }
 

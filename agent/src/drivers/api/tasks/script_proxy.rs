@@ -21,10 +21,11 @@ use std::{
 
 const HEAD_BYTES_MAX: usize = 2048;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Further connections are closed.
+/// How many connections one proxy serves at once. Further connections are closed.
 const CONNECTIONS_MAX: usize = 64;
 
-/// Dropping it closes its connections.
+/// A running proxy to one port of one service. Dropping it stops the proxy and closes its
+/// connections.
 pub(crate) struct ServiceProxy {
     pub url: String,
     _accepting: Task<()>,

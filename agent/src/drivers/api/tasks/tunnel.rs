@@ -23,7 +23,8 @@ pub(crate) type TunnelStream = Replies<v1::TunnelPiece>;
 /// The maximum number of data bytes in one message.
 pub(super) const PIECE: usize = 16 * 1024;
 
-/// Serves a user's request. The task can be on any node.
+/// Serves `disco forward`: opens a tunnel to the task and port that the first message of `input`
+/// names. The task can be on any node.
 ///
 /// # Errors
 /// No such task is running, the task's node cannot be reached, or the task does not accept the
@@ -64,7 +65,7 @@ pub(super) async fn open(
     Ok(Box::pin(keeping(permit, output)))
 }
 
-/// Serves a manager's request. The task must be running on this node.
+/// Opens a tunnel that a manager has forwarded. The task must be running on this node.
 ///
 /// # Errors
 /// The task is not running on this node, or does not accept the connection.

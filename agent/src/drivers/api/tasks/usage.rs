@@ -21,7 +21,8 @@ const NODE_MAX: Duration = Duration::from_secs(3);
 /// does not answer has an entry with only its id and name.
 ///
 /// # Errors
-/// This node does not know the other nodes of the cluster.
+/// This node cannot read its own copy of the cluster's status, for example because it is busy or
+/// stopping.
 pub(crate) async fn everywhere(api: &Arc<Api>) -> Result<v1::UsageReply, Status> {
     let status = api.own_status().await?;
     let queries: Vec<_> = status

@@ -31,7 +31,8 @@ pub(super) struct Container {
     pub labels: BTreeMap<String, String>,
     /// `NAME=value`.
     pub env: Vec<String>,
-    /// By number and protocol: the addresses and ports of the node at which it is published.
+    /// For each of the container's ports, by number and protocol: the node's addresses and ports at
+    /// which it is published.
     pub ports: Ports,
     pub network_mode: String,
     pub image: Arc<ImageMetadata>,
@@ -43,7 +44,8 @@ pub(super) struct Container {
 
 type Ports = BTreeMap<(u16, &'static str), Vec<(String, u16)>>;
 
-/// See `VersionScope::descriptions`.
+/// The Compose options of a service that matter only to Docker's API. They arrive as JSON in
+/// `ContainerView::description`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Description {
@@ -65,6 +67,7 @@ pub(super) fn digest_of(text: &str) -> String {
     hex::encode(disco_pki::sha256(text.as_bytes()))
 }
 
+/// Returns the name of a service, network or volume without its project.
 pub(super) fn short_name(name: &str) -> String {
     ProjectName::from_full_name(name).short_name(name).into_owned()
 }
@@ -126,6 +129,7 @@ impl Container {
         format!("{}.{}", self.view.service, self.view.last_report.number.0)
     }
 
+    /// Returns the task's state in Docker's terms, as in `State.Status`.
     pub(super) fn state(&self) -> &'static str {
         match self.view.last_report.state {
             TaskState::Exited | TaskState::Failed | TaskState::Held => "exited",
@@ -163,7 +167,8 @@ impl Container {
         }
     }
 
-    /// The entrypoint and the command.
+    /// Returns the entrypoint and the command. As in Docker, the image's command is used only if
+    /// the service sets neither a command nor a non-empty entrypoint.
     pub(super) fn program(&self) -> [&[String]; 2] {
         let (image, declared) = (&self.image.config, self.view.settings.entrypoint.as_ref());
         let keeps_command = self.view.command.is_empty() && declared.is_none_or(Vec::is_empty);

@@ -9,7 +9,8 @@ use disco_os::wall_clock::wall_ms;
 use proto::v1;
 use serde_json::{Map, Value, json};
 
-/// Clients compare this number, so it is that of the Docker with the same API.
+/// The Docker version to report. Clients check it for features, so it is the release that
+/// introduced the emulated API version, 1.44.
 const ENGINE: &str = "25.0.0";
 const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 const NEVER: &str = "0001-01-01T00:00:00Z";
@@ -181,6 +182,7 @@ pub(super) fn network(name: &str, members: &[Container]) -> Value {
     })
 }
 
+/// Formats a duration like `3 hours`, in the largest unit that fits at least twice.
 fn age(seconds: u64) -> String {
     let (length, unit) = [(86_400, "days"), (3600, "hours"), (60, "minutes")]
         .into_iter()

@@ -39,7 +39,8 @@ use tonic::Status;
 const VERSION: &str = "1.44";
 const ONLY_READS: &str = "this socket is Disco's: it only lists and inspects containers, with \
                           their networks, images, events, logs and stats; `disco` changes them";
-/// A client inspects each container after a list. These calls share one answer of the leader.
+/// How long the leader's list of containers is cached. Clients inspect each container right after
+/// listing, and the cache saves asking the leader each time.
 const FRESH: Duration = Duration::from_millis(500);
 
 type Parameters = BTreeMap<String, String>;

@@ -32,8 +32,8 @@ const BATCH_BYTES: usize = 8 * 1024;
 
 pub(super) struct HistoryWriter {
     folder: PathBuf,
-    /// The day and the length of the file after the last write. Another file, or one with another
-    /// length, may end with a torn frame.
+    /// The day and the length of the file after the last write. If the next write finds the same,
+    /// it need not scan the file for a torn frame.
     written: Option<(u64, u64)>,
 }
 
@@ -74,8 +74,9 @@ impl HistoryWriter {
         Ok(())
     }
 
-    /// Keeps the newest files up to `today`. Later files are counted separately, so that a clock
-    /// that is wrong in either direction deletes at most one day.
+    /// Deletes all but the newest `HISTORY_FILES_KEPT` files up to `today`. Files that are dated
+    /// after `today` have a limit of their own, so that a clock that is wrong in either direction
+    /// deletes at most one day of history.
     fn delete_old_files(&self, today: u64) -> io::Result<()> {
         let mut days = days_in(&self.folder)?;
         days.sort_by_key(|day| Reverse(*day));
@@ -177,6 +178,7 @@ fn read_frame(file: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     Ok((head_of(&bytes) == head).then_some(bytes))
 }
 
+/// Returns the offset at which the file's last intact frame ends.
 fn intact_length(file: &File) -> io::Result<u64> {
     let mut file = BufReader::new(file);
     let mut length = 0;

@@ -29,7 +29,7 @@ const BLOCK_ENTRIES_MAX: usize = 1_000;
 const UNWRITTEN_ENTRIES_MAX: usize = 4_000;
 const UNWRITTEN_LINES_MAX: usize = 256;
 
-/// A line for the log of a service that has had a bad minute.
+/// A warning for a service's log about a minute in which many of its requests failed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct BadMinute {
     pub service: String,
@@ -46,9 +46,11 @@ pub(super) struct Recording {
     active_since: Option<u32>,
     /// The recorded memory of each service that had an entry in the previous minute.
     memory_kib: BTreeMap<String, Option<u32>>,
-    /// The last minute that has left lines. A stopping daemon adds its last minute more than once.
+    /// The last minute for which warnings were queued. This prevents duplicates, because a stopping
+    /// daemon may add its last minute more than once.
     logged_minute: Option<u32>,
-    /// Identifies the ingress that counted the last minute with known requests.
+    /// The start time of the ingress (the HTTP proxy) that last reported request counts, or 0 if
+    /// none has.
     ingress_started_ms: u64,
     /// Closed blocks that are not on disk yet, oldest first.
     pub unwritten: VecDeque<Arc<v1::HistoryBlock>>,
@@ -213,6 +215,8 @@ fn is_quiet(entry: &v1::HistoryEntry) -> bool {
     entry.requests == 0 && entry.cpu_ms / (entry.further_minutes + 1) < IDLE_CPU_MS
 }
 
+/// Whether the measured memory is near enough to the recorded value to count as unchanged. False if
+/// either is unknown.
 fn is_close(recorded_kib: Option<u32>, measured_kib: Option<u32>) -> bool {
     recorded_kib.zip(measured_kib).is_some_and(|(recorded, measured)| {
         recorded.abs_diff(measured) <= IDLE_MEMORY_KIB.max(recorded / IDLE_MEMORY_PART)
