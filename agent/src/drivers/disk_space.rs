@@ -32,7 +32,7 @@ impl SpaceRequests {
 
     /// Wakes the disk cleaner, so that it checks the free space again.
     pub(crate) fn look_again(&self) {
-        // If the channel is full, the news is on its way.
+        // If the channel is full, a wake-up is already pending.
         let _ = self.news.0.try_send(());
     }
 
@@ -44,6 +44,7 @@ impl SpaceRequests {
         wanted.map(|(bytes, _)| bytes - left)
     }
 
+    /// Waits until `want` or `look_again` is called.
     pub(crate) async fn news(&self) {
         let _ = self.news.1.recv().await;
     }

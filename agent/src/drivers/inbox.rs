@@ -159,7 +159,8 @@ impl ReplicaHandle {
         self.0.peers.send(input).await.is_ok()
     }
 
-    /// Reports the result of an effect. This never fails and never waits.
+    /// Passes an event to the replica, usually the result of an I/O action (effect) that it has
+    /// ordered. This never fails and never waits.
     pub fn report(&self, input: Input) {
         // A closed queue means that the main loop has ended: the result is no longer needed.
         let _ = self.0.results.try_send(input);

@@ -52,6 +52,8 @@ fn number(group: &Path, file: &str) -> Option<u64> {
     fs::read_to_string(group.join(file)).ok()?.trim().parse().ok()
 }
 
+/// Returns how many bytes the kernel can reclaim from a group, given its `memory.stat`: the page
+/// cache and the reclaimable slab memory.
 fn reclaimable(stat: &str) -> u64 {
     let fields = stat.lines().filter_map(|line| line.split_once(' '));
     let takes = |name: &str| matches!(name, "active_file" | "inactive_file" | "slab_reclaimable");

@@ -354,6 +354,7 @@ impl ProgramStore {
     /// The record cannot be written. The trial then continues.
     pub(crate) fn confirm(&self) -> io::Result<()> {
         self.change(InstalledPrograms::confirm)?;
+        // Cancel the alarm that would kill this process at the end of the trial.
         syscall::end_after(0);
         Ok(())
     }
@@ -445,6 +446,8 @@ impl ProgramStore {
         Ok((Unfinished(path), file))
     }
 
+    /// Syncs a completely written binary, moves it to its final path, and deletes old binaries if
+    /// there are too many.
     fn finish(&self, file: File, unfinished: &Unfinished, digest: &Digest) -> io::Result<()> {
         file.set_permissions(Permissions::from_mode(0o700))?;
         file.sync_all()?;

@@ -78,7 +78,8 @@ pub(super) fn register(
     }
 }
 
-/// A JSON Web Signature (RFC 7515, 7.2.2).
+/// Signs `header` and `payload` with `sign`, and returns them as a JSON Web Signature (RFC 7515,
+/// 7.2.2), the format of every ACME request.
 fn signed<S: AsRef<[u8]>>(
     header: &Value,
     payload: &Value,

@@ -50,6 +50,8 @@ impl Http {
         Ok(serde_json::from_slice(&body_of(self.agent.get(url).call())?.1)?)
     }
 
+    /// Gets a new nonce from the authority's `newNonce` URL. Each signed ACME request needs one, so
+    /// that it cannot be replayed.
     pub(super) fn nonce(&self, url: &str) -> Result<String, Error> {
         let answer = self.agent.head(url).call().map_err(other)?;
         let nonce = answer.headers().get("replay-nonce").and_then(|nonce| nonce.to_str().ok());

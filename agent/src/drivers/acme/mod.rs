@@ -38,7 +38,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Carries out one step of obtaining a TLS certificate, and blocks until it is done. The leader
-/// chooses the steps. Returns the domain name from `call` (empty if there is none) and the result.
+/// chooses the steps. Returns the domain name from `call` (empty for `MakeAccount`) and the result.
 ///
 /// `evaluate` calls the functions with which the user's cluster.js sets DNS records.
 pub fn carry_out(call: &CertificateCall, evaluate: ScriptEvaluator) -> (String, CertificateResult) {
@@ -361,6 +361,8 @@ async fn answer_challenges(name: &str, order: &mut Order) -> Result<bool, Error>
     Ok(true)
 }
 
+/// Returns a certificate signing request (CSR, in DER) for the domain `name`, signed with the
+/// certificate's private `key` (PEM).
 fn signing_request(name: &str, key: &SecretValue) -> Result<Vec<u8>, String> {
     let unusable = |error: rcgen::Error| format!("the certificate's key cannot be used: {error}");
     let key = KeyPair::from_pem(key.as_text().unwrap_or_default()).map_err(unusable)?;
@@ -369,6 +371,8 @@ fn signing_request(name: &str, key: &SecretValue) -> Result<Vec<u8>, String> {
     Ok(request.serialize_request(&key).map_err(unusable)?.der().to_vec())
 }
 
+/// Returns the result of a completed order: the certificate `chain` (PEM), with the period in which
+/// its first certificate is valid.
 fn issued(chain: String) -> Result<CertificateResult, CertificateResult> {
     let first = pem::parse(&chain)
         .map_err(|error| retry_later(&format!("the certificate cannot be read: {error}")))?;

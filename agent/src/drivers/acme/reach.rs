@@ -29,9 +29,10 @@ pub(crate) struct NameProblem {
     pub has_address: bool,
 }
 
-/// Sends a challenge with a random token to every address of the name. Any node of the cluster can
-/// answer the challenge, because the answer consists only of the token and the thumbprint of the
-/// account's key.
+/// Checks that the domain `name` leads to this cluster, by requesting a challenge with a random
+/// token from each of its addresses (at most `ADDRESSES_MAX`). Any node of the cluster can answer
+/// the challenge, because the answer consists only of the token and the thumbprint of the account's
+/// key.
 ///
 /// # Errors
 /// An address does not give the right answer. The error names the first such address, and the DNS

@@ -36,7 +36,7 @@ use std::{
     time::UNIX_EPOCH,
 };
 
-/// If memory runs out, this process goes first.
+/// If memory runs out, the kernel kills this process first.
 const OOM_SCORE: i32 = 1000;
 
 /// Runs `discod __browse`, the child process that reads a volume's backup for `disco cp`. It has

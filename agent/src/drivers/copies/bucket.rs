@@ -1,8 +1,8 @@
 //! Stores the files of a backup repository in an S3 bucket.
 //!
-//! Only the leader talks to S3, because a hijacked worker with the bucket's key could delete the
-//! backups of all volumes. The leader keeps each file on its own disk until S3 has stored it, so
-//! that a failed upload can be repeated.
+//! Only managers talk to S3, because a hijacked worker with the bucket's key could delete the
+//! backups of all volumes. The leader, which does the writing, keeps each file on its own disk
+//! until S3 has stored it, so that a failed upload can be repeated.
 
 use super::{keeper::RepositoryStore, place::PlaceFiles};
 use disco_copies::{GET_BYTES_MAX, RepositoryStorage, is_name};
@@ -24,8 +24,8 @@ const FILES_MAX: usize = 2_000_000;
 /// An object with a longer name is not ours.
 const NAME_BYTES_MAX: usize = 100;
 
-/// A backup repository in a bucket. The process that backs up a volume never uses this directly,
-/// also because it runs as root.
+/// A backup repository in a bucket. The process that backs up a volume never uses this directly:
+/// the leader relays its requests, so the volume's node needs no key to the bucket.
 ///
 /// A throttled request (429 or 503) is retried for more than nine minutes, and no service is paused
 /// during that time. Other temporary failures, such as a lost connection or `400 RequestTimeout`,
@@ -103,6 +103,8 @@ impl BucketFiles {
         Ok((file, hex::encode(digest.finish())))
     }
 
+    /// Returns the S3 key of the repository's file `name`. Fails if no file of a repository can
+    /// have that name.
     fn key(&self, name: &str) -> io::Result<String> {
         let key = is_name(name).then(|| format!("{}{name}", self.prefix));
         key.ok_or_else(|| {
@@ -184,6 +186,8 @@ impl RepositoryStorage for BucketFiles {
     fn put(&mut self, name: &str, _length: u64, content: &mut dyn Read) -> io::Result<()> {
         let key = self.key(name)?;
         let (file, digest) = self.spooled(content)?;
+        // Every file except `config` is named after its SHA-256. Checking that ensures that a `put`
+        // cannot replace a stored file with other content.
         if name != "config" && !name.ends_with(&digest) {
             return Err(io::Error::new(
                 ErrorKind::InvalidData,

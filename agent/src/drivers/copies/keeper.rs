@@ -86,8 +86,8 @@ pub(crate) trait RepositoryStore: RepositoryStorage {
     /// The storage failed, or cannot be reached.
     fn protects(&mut self, name: &str) -> io::Result<bool>;
 
-    /// Returns how many more bytes may be stored. Pruning may use all that is free, because it
-    /// gives back more.
+    /// Returns how many more bytes may be stored. Pruning may also use the space that is normally
+    /// kept free, because it frees more than it writes.
     ///
     /// # Errors
     /// The storage failed.
@@ -119,7 +119,7 @@ impl NodeFiles {
         NodeFiles { folder: FolderStorage(folder), room, written: 0, is_read_only: false }
     }
 
-    /// The repository of an earlier cluster.
+    /// Opens the repository at `path`, which an earlier cluster has left, for reading only.
     ///
     /// # Errors
     /// This node does not have it. The message says what to do.
@@ -203,7 +203,8 @@ impl RepositoryStore for NodeFiles {
     }
 
     /// Asks the node to free disk space. The backup's total size is unknown, and the next attempt
-    /// stores everything again, so this asks for more than the current attempt has written.
+    /// stores everything again. So this asks for the node's reserve, plus all that this attempt has
+    /// written, plus `length`.
     fn lacks_room(&self, length: u64) {
         self.room.want(self.spared().unwrap_or(0) + self.written + length);
     }
@@ -357,7 +358,7 @@ fn has_room(files: &dyn RepositoryStore, is_pruning: bool, length: u64) -> io::R
     Ok(())
 }
 
-/// The content of a file that arrives in pieces.
+/// A reader for the content of a file, which arrives as `Data` messages after its `Put` request.
 struct Content<'a> {
     requests: &'a Receiver<Vec<u8>>,
     left: u64,

@@ -1,5 +1,5 @@
-//! Stores the files of a backup location that belong to no repository: the cluster backups and
-//! their images.
+//! Stores the backups of the cluster's state, and the container images that belong to them. They
+//! lie in the same bucket or folder (*place*) as the volumes' repositories, but are part of none.
 
 use super::keeper::RepositoryStore;
 use disco_copies::RepositoryStorage;

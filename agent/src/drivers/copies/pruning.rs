@@ -22,7 +22,7 @@ use std::{
 };
 
 const NICE: i32 = 5;
-/// If memory runs out, this process goes first.
+/// If memory runs out, the kernel kills this process first.
 const OOM_SCORE: i32 = 1000;
 
 /// Converts the leader's rules for deleting snapshots to the form that the backup library takes.

@@ -21,7 +21,7 @@ pub enum DnsError {
     Route53(Box<sigv4_ec2::Error>),
     #[error(transparent)]
     Script(#[from] disco_script::ProviderScriptError),
-    /// A refusal, or what cluster.js has thrown. It is only shown.
+    /// A refusal, or an exception from cluster.js, as a message for the user.
     #[error("{0}")]
     Other(String),
 }

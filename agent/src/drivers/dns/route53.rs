@@ -63,6 +63,8 @@ pub(crate) fn set_addresses(
 
     let desired = sets_of(name, addresses);
     let mut changes = Vec::new();
+    // Never change records that someone else has set. That is an error only if this cluster needs
+    // addresses of its own under the name.
     if let Some(record) = existing.first()
         && !is_ours
     {
@@ -113,6 +115,8 @@ fn sets_of(name: &str, addresses: &[IpAddr]) -> Vec<RecordSet> {
         .collect()
 }
 
+/// Returns a hash of the records' values that does not depend on their order. The marker stores it,
+/// to show whether someone else has changed the addresses.
 fn digest(sets: &[RecordSet]) -> String {
     let mut values: Vec<&str> =
         sets.iter().flat_map(|set| &set.values).map(String::as_str).collect();

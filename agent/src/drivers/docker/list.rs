@@ -20,7 +20,8 @@ pub(crate) struct Container {
     pub address: Option<ContainerAddress>,
 }
 
-/// Go writes an empty list or map as `null`.
+/// One container in Docker's answer. Lists and maps are optional, because Docker may send an empty
+/// one as `null`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Listed {

@@ -39,8 +39,8 @@ use std::{
 
 const LIST_EVERY: Duration = Duration::from_secs(30);
 const PATIENCE: Duration = Duration::from_secs(10);
-/// After a failure, and once after each event: Docker may send an event before its list has
-/// changed.
+/// The pause before trying again after a failure. The list is also read once more this long after
+/// each event, because Docker may send an event before its list has changed.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The least time between two lists.
 const MIN_LIST_INTERVAL: Duration = Duration::from_millis(200);
@@ -88,7 +88,8 @@ impl DockerWatch {
         })
     }
 
-    /// Passes the table on to `discod links`, now and whenever an address in it changes.
+    /// Fills in the addresses of Docker's containers in the routing `table`, and sends it to the
+    /// proxy `discod links`. Sends it again whenever one of these addresses changes.
     pub(crate) fn set_links(&self, table: LinkTable) {
         let mut known = self.known();
         known.table = Some(table);
@@ -214,6 +215,8 @@ impl DockerWatch {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Applies `change` to what is known about Docker's containers, and passes the result on to the
+    /// proxy and the cluster logic.
     fn change(&self, change: impl FnOnce(&mut KnownContainers)) {
         let mut known = self.known();
         change(&mut known);

@@ -16,7 +16,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// One line of the file.
+/// One line of `/proc/PID/mountinfo`.
 struct Mount<'a> {
     device: &'a str,
     /// The mounted folder, as a path in its file system.
@@ -189,6 +189,8 @@ fn parse_line(line: &str) -> Option<Mount<'_>> {
     })
 }
 
+/// Decodes the octal escapes with which `mountinfo` writes spaces, tabs, line feeds and
+/// backslashes.
 fn unescape(path: &str) -> String {
     path.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
 }

@@ -30,10 +30,10 @@ use std::{
 };
 
 const DOCKER_MAX: Duration = Duration::from_secs(5);
-/// A path may lead to a network file system that hangs.
+/// The time limit of this process, because a path may lead to a network file system that hangs.
 const SECONDS_MAX: u32 = 15;
 const FINDINGS_MAX: usize = 256;
-/// A folder with one of these is that of a project.
+/// A folder that contains one of these files is a project's folder.
 const PROJECT_FILES: [&str; 5] =
     ["cluster.js", "compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
 
@@ -145,7 +145,7 @@ fn socket_of(docker_host: &str) -> Option<PathBuf> {
 
 #[derive(Default)]
 struct DockerAnswer {
-    /// Of all containers.
+    /// The ids of Docker's containers, which the scan of /proc can skip.
     ids: Vec<String>,
     neighbours: Vec<Neighbour>,
     report: NeighbourReport,
@@ -205,7 +205,8 @@ async fn ask_docker(socket: &Path, query: &NeighbourQuery) -> io::Result<DockerA
         if !mounts.iter().any(overlaps) {
             continue;
         }
-        // The list has no restart policy, and no image name once the tag has moved.
+        // Get the container's details, because Docker's list lacks the restart policy, and also the
+        // image's name once its tag points to another image.
         let Ok(details) = get(&format!("/containers/{id}/json")).await else {
             // The container may be gone. If not, dropping its id makes the scan of /proc find it.
             answer.ids.pop();

@@ -1,7 +1,7 @@
-//! The lines of one task that its receiver does not have yet.
+//! Tracks which lines of one task's log have yet to be sent to the external log collector.
 //!
-//! The file `sent` beside the log says how far they have arrived, so the next daemon continues
-//! there.
+//! The file `sent` beside the log holds the offset up to which the log was sent, so a restarted
+//! daemon continues there.
 
 #![allow(clippy::disallowed_methods, reason = "runs on the drain's thread")]
 
@@ -26,6 +26,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
+    /// Whether sending this log has begun, in this daemon or an earlier one.
     pub(super) fn was_begun(kept: &StoredLog) -> bool {
         kept.folder.join(SENT).exists()
     }
@@ -43,11 +44,12 @@ impl Queue {
         Ok(queue)
     }
 
-    /// Notes the log's length. Returns how many unsent bytes were lost because the whole log was
-    /// deleted or emptied.
+    /// Updates the known length of the log. Returns how many unsent bytes were lost because the
+    /// whole log was deleted or emptied.
     pub(super) fn poll_log_file(&mut self) -> io::Result<u64> {
         let metadata = self.log.metadata()?;
         let mut lost = 0;
+        // A log that has become shorter was emptied, so continue from its start.
         if metadata.len() < self.length {
             lost = self.waiting_bytes();
             self.advance(0);
@@ -72,6 +74,8 @@ impl Queue {
         }
     }
 
+    /// Returns the next unsent lines without consuming them: call `advance` once they are
+    /// delivered. While the log is still growing, a last line without a line feed is held back.
     pub(super) fn batch(&self) -> io::Result<Vec<LogLine>> {
         if self.waiting_bytes() == 0 {
             return Ok(Vec::new());
@@ -90,6 +94,7 @@ impl Queue {
         to.saturating_sub(std::mem::replace(&mut self.sent, to))
     }
 
+    /// Marks all unsent output as sent, and returns how many bytes are skipped that way.
     pub(super) fn give_up(&mut self) -> u64 {
         if self.waiting_bytes() == 0 { 0 } else { self.advance(self.length) }
     }

@@ -8,7 +8,7 @@ use disco_net::ingress::{Ingress, RequestFilter, RequestRecord};
 use disco_runner::task_logs::lines::LogLine;
 use futures_lite::future::block_on;
 
-/// A request that is lost counts like a line of this length.
+/// Lost output is reported in bytes, so each lost request counts as this many.
 const LINE_BYTES: u64 = 100;
 const BATCH_LINES: usize = 448;
 
@@ -51,6 +51,7 @@ impl Requests {
         }
     }
 
+    /// Records that all requests up to the number `to` have been sent.
     pub(super) fn advance(&mut self, to: u64) {
         self.wanted.after = to;
     }

@@ -25,10 +25,10 @@ use std::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// With more than this waiting, the next batch follows without a pause.
+/// If a task's log has more unsent bytes than this, the next batch follows without a pause.
 const BEHIND_BYTES: u64 = 16 * 1024;
 const RETRY_MAX: Duration = Duration::from_secs(10);
-/// A failure is a problem once it has lasted this long.
+/// A failure to send is reported to the cluster only once it has lasted this long.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// How long the last output of an ended task may take to reach its log.
@@ -49,8 +49,8 @@ pub(super) struct DrainSender {
     node: String,
     order: DrainOrder,
     order_changed_at: Instant,
-    /// The tasks whose logs are not found yet. `None` until the first search, which also finds what
-    /// an earlier daemon has left.
+    /// The tasks whose log files have not been found yet. `None` until the first search, which also
+    /// finds the logs that an earlier daemon has partly sent.
     tasks_without_queue: Option<BTreeSet<TaskNumber>>,
     queues: BTreeMap<TaskNumber, Queue>,
     connection: Option<Connection>,

@@ -21,7 +21,8 @@ use std::{
 };
 
 const SILENCE_MAX: Duration = Duration::from_secs(15);
-/// Routers forget idle connections without a word, and the next lines would vanish.
+/// A connection that was idle for this long is replaced. A router may have dropped it silently, and
+/// the next lines would then be lost.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// A proxy without a server behind it accepts a connection, and closes it within this time. The
 /// first batch is then sent again.
@@ -138,7 +139,7 @@ impl Syslog {
                     .try_for_each(|line| socket.send(&message(line)).map(drop))
                     .map(|()| thread::sleep(BURST_PAUSE))
             }),
-            // The machine's own socket takes the form of syslog(3).
+            // A local socket expects the shorter format that syslog(3) writes.
             Socket::Unix(socket) => {
                 let header = format!("<{priority}>{tag}[{task}]: ");
                 lines.iter().try_for_each(|line| {
@@ -180,7 +181,8 @@ fn tcp(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect_timeout(&address, SILENCE_MAX)?;
     stream.set_read_timeout(Some(SILENCE_MAX))?;
     stream.set_write_timeout(Some(SILENCE_MAX))?;
-    // Otherwise the kernel would take lines for a dead machine for a quarter of an hour.
+    // Limit how long sent data may stay unacknowledged. Otherwise writes to a dead machine would
+    // seem to succeed for a quarter of an hour.
     rustix::net::sockopt::set_tcp_user_timeout(&stream, SILENCE_MAX.as_millis() as u32)?;
     Ok(stream)
 }

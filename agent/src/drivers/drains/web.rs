@@ -1,4 +1,4 @@
-//! Posts lines as JSON.
+//! Sends log lines to an external log collector, as JSON over HTTP.
 
 use super::roots;
 use disco_model::{

@@ -158,7 +158,8 @@ fn lacks(layer: &Digest) -> ImageStoreError {
     format!("the archive lacks the layer {layer}").into()
 }
 
-/// Computes the digest of a layer's uncompressed content, and stores the result as a proof.
+/// Computes the digest of a layer's uncompressed content, and records it in the store, so that it
+/// need not be computed again.
 pub(super) fn unpacked_digest(store: &BlobStore, layer: &Blob) -> io::Result<Digest> {
     let packed = BufReader::new(File::open(store.path(&layer.digest))?);
     let mut unpacked = HashingReader::new(inflate(packed)?.take(LAYER_BYTES_MAX));
@@ -298,6 +299,7 @@ impl Contents {
         Ok(())
     }
 
+    /// Returns the blob of the archive's file `name`, following up to `LINKS_MAX` links.
     fn find(&self, name: &str) -> Option<Blob> {
         let mut name = normalize_path(name);
         for _ in 0..LINKS_MAX {

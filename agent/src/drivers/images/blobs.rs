@@ -37,7 +37,8 @@ use std::{
 };
 
 const PART: &str = "part";
-/// Waiting for room ends when the free space has not grown for this long.
+/// `check_space` stops waiting for the disk cleaner when the free space has not grown for this
+/// long.
 const ROOM_GROWS_WITHIN: Duration = Duration::from_secs(8);
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// The size limit of a record. A record contains the image's configuration and some digests.
@@ -50,12 +51,13 @@ pub(super) struct BlobStore {
     blobs: PathBuf,
     records: PathBuf,
     pub(super) proofs: PathBuf,
-    /// See `SpaceRequests::want`.
+    /// Asks the node's disk cleaner to delete unused data until the given number of bytes is
+    /// available.
     asks_for_room: Option<Arc<dyn Fn(u64) + Send + Sync>>,
 }
 
 impl BlobStore {
-    /// Makes the folder if there is none.
+    /// Opens the store in `folder`, and creates its subfolders if they are missing.
     ///
     /// # Errors
     /// As mkdir(2).
@@ -83,6 +85,7 @@ impl BlobStore {
         self.blobs.join(digest.hex())
     }
 
+    /// Whether the store has a file with the blob's name and size. Does not verify its content.
     pub(super) fn has(&self, blob: &Blob) -> bool {
         fs::metadata(self.path(&blob.digest)).is_ok_and(|about| about.len() == blob.bytes)
     }
@@ -108,6 +111,7 @@ impl BlobStore {
         Ok(is_damaged)
     }
 
+    /// Returns how many more bytes images may take: the disk's free space, less a reserve.
     pub(super) fn room(&self) -> Result<u64, ImageStoreError> {
         File::open(&self.blobs)
             .and_then(free_space::left)
@@ -225,7 +229,8 @@ impl BlobStore {
     /// # Errors
     /// The file cannot be written.
     pub(crate) fn write_record(&self, digest: &Digest, record: &ImageRecord) -> io::Result<()> {
-        // An image from an earlier release has no proofs, and must stay usable.
+        // An image that an earlier release has stored has no marker files (proofs) that say where
+        // it came from. Keep it exempt from needing them, so that it stays usable.
         let needs_proofs = self.complete(digest).is_none_or(|stored| stored.needs_proofs);
         let record = ImageRecord { needs_proofs, ..record.clone() };
         replace_unsynced(&self.records.join(digest.hex()), &codec::encode(&record), 0o600)
@@ -362,7 +367,8 @@ pub(super) struct PartialBlob {
 }
 
 impl PartialBlob {
-    /// Only checks the bytes, for a blob that the store has already.
+    /// Returns a `PartialBlob` that only hashes the written bytes, and stores nothing. This
+    /// verifies a download of a blob that the store has already.
     pub(super) fn unstored(blob: Blob) -> PartialBlob {
         PartialBlob { blob, file: None, at: 0, hash: Context::new(&SHA256) }
     }

@@ -24,8 +24,8 @@ use std::{
 /// The passphrase has 256 random bits, so scrypt need not make guesses slow.
 const SCRYPT_WORK_FACTOR: u8 = 1;
 
-/// The stored images. The bucket's listing is the only record of them, so a new leader sends
-/// nothing twice, and a lost object is sent again.
+/// The folder of images in the backup storage. The bucket's listing is the only record of them, so
+/// a new leader sends nothing twice, and a lost object is sent again.
 ///
 /// The encryption key comes from the cluster backup. Corrupted content is detected only during a
 /// restore. An image is deleted when no cluster backup has needed it for the `keep` period.
@@ -107,6 +107,7 @@ impl Folder {
         Ok(Folder { objects: objects.collect(), bucket, store, key, needed: BTreeSet::new() })
     }
 
+    /// Uploads the `files` of `image` that the bucket lacks, and then the list of these files.
     fn add_image(&mut self, image: Digest, files: &[Blob]) -> io::Result<()> {
         files.iter().try_for_each(|file| self.add_file(file))?;
         let name = list_name(image);
@@ -150,6 +151,7 @@ impl Folder {
             )
     }
 
+    /// Encrypts `content`, and uploads it as the object `name`.
     fn put(&mut self, name: String, content: &[u8]) -> io::Result<()> {
         let sealed = self.key.seal(content);
         self.bucket.put_object(&format!("{FOLDER}{name}"), &sealed)?;
@@ -157,6 +159,8 @@ impl Folder {
         Ok(())
     }
 
+    /// Marks the files that the current backup does not need, and deletes those that have been
+    /// marked for `kept_ms`. The delay keeps older backups restorable.
     fn sweep(mut self, now_ms: u64, kept_ms: u64) -> io::Result<()> {
         let objects = std::mem::take(&mut self.objects);
         let (marks, deleted) =

@@ -13,8 +13,8 @@ pub enum ImageStoreError {
     Disk(#[source] io::Error),
     #[error("the process that fetches images has failed")]
     Child(#[source] io::Error),
-    /// What is wrong with the image, or what a registry, a node or another process has reported. It
-    /// is only shown.
+    /// What is wrong with the image, or what a registry, a node or another process has reported, as
+    /// a message for the user.
     #[error("{0}")]
     Other(String),
 }

@@ -124,7 +124,7 @@ impl Daemon {
         let last_report_at = self.socket.lock().unwrap_or_else(PoisonError::into_inner).1;
         if last_report_at.elapsed() >= REPORT_EVERY {
             self.report_percent();
-            // A download needs little of the code that has prepared it.
+            // Release memory, because the download needs little of the code that ran before it.
             syscall::give_back_memory();
         }
     }
@@ -386,8 +386,8 @@ impl Job {
         results.into_iter().collect()
     }
 
-    /// Reads a document from the store, or else from the registry. A query about an image needs no
-    /// proof of where the stored document came from.
+    /// Reads a document from the store, or else from the registry. This is only for queries about
+    /// an image, such as its ports, so it uses a stored document from any repository.
     fn document(
         &self,
         registry: &Registry,
@@ -585,6 +585,7 @@ impl Job {
     }
 }
 
+/// Parses the image `name`, and makes it refer to `digest`.
 fn pinned(name: &str, digest: Digest) -> Result<ImageName, String> {
     Ok(ImageName { digest: Some(digest), ..name.parse()? })
 }

@@ -56,8 +56,8 @@ pub(super) struct Http {
 }
 
 impl Http {
-    /// `authorities` is a file with the certificates of additional authorities. If it is `None`,
-    /// the certificates installed on this machine are used.
+    /// Creates a client for the registry at `host`. It trusts Mozilla's CA certificates, and also
+    /// those in the file `authorities`, or those installed on this machine if that is `None`.
     pub(super) fn new(host: &str, authorities: Option<&Path>) -> Http {
         let is_local = is_loopback(host);
         let connector = HttpConnector::new(authorities).watching(blocking_pacer);

@@ -70,7 +70,8 @@ impl Platform {
         Platform { os: "linux".into(), architecture: architecture.into(), variant: None }
     }
 
-    /// The reverse of `of`. `None`: it names no processor.
+    /// Returns the architecture as Rust names it, such as `x86_64`, or `None` if the platform names
+    /// none.
     pub(super) fn arch(&self) -> Option<&str> {
         match self.architecture.as_str() {
             "amd64" => Some("x86_64"),
@@ -144,8 +145,9 @@ fn no_image_for(wanted: &Platform, others: &str) -> String {
     format!("no image for {wanted}; there are {}", if others.is_empty() { "none" } else { others })
 }
 
-/// A bundle is an index that the cluster has made of images for several processors. No registry has
-/// them, so a node stores all of them.
+/// The text with which every bundle begins. A bundle is an index that the cluster has made of
+/// pushed images for several CPU architectures. No registry has these images, so a node stores all
+/// of them, and not just the one that it can run.
 const BUNDLE: &str = r#"{"annotations":{"disco.bundle":"1"},"schemaVersion":2,"manifests":["#;
 
 pub(super) fn is_bundle(json: &[u8]) -> bool {
@@ -215,7 +217,7 @@ pub(super) fn parse(json: &[u8]) -> Result<Manifest, String> {
                 let names = NAMES.iter().filter_map(|name| annotations.remove(*name)).collect();
                 Ok(IndexEntry { blob: descriptor.blob()?, platform: descriptor.platform, names })
             };
-            // containerd lists the attestations of an image beside it.
+            // Skip attestations, which containerd lists in the index beside their image.
             let is_image = |descriptor: &Descriptor| {
                 let annotations = descriptor.annotations.as_ref();
                 annotations.is_none_or(|annotations| {

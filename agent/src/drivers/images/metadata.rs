@@ -13,14 +13,15 @@ use std::collections::BTreeMap;
 
 #[derive(Default)]
 pub(crate) struct ImageMetadata {
-    /// Without its layers, and without the variables that Docker's API must not show.
+    /// The image's configuration, without its layers and without the environment variables that
+    /// Docker's API must not show.
     pub config: ImageConfig,
-    /// Like `53/udp`.
+    /// The ports from `EXPOSE`, like `53/udp`.
     pub exposed: Vec<String>,
     pub labels: BTreeMap<String, String>,
     pub created: Option<String>,
     pub bytes: u64,
-    /// Of its health check.
+    /// The start period of the image's health check.
     pub start_period_ms: u64,
 }
 

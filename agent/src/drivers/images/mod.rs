@@ -95,14 +95,16 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// An image is kept for this long after its arrival, because a user may be about to declare a
 /// service that uses it.
 const NEW_FOR: Duration = Duration::from_secs(3_600);
-/// The times of files lag behind the clock.
+/// A margin for comparing file times with the clock, because the kernel's file timestamps lag
+/// behind it.
 const FILE_TIMES_LAG: Duration = Duration::from_secs(2);
 
 /// How much a clean-up deletes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CleanUp {
     Routine,
-    /// Also new images, and the unpacked layers of all that no task uses.
+    /// Disk space is short, so also delete newly arrived images, and the unpacked layers of every
+    /// image that no task uses.
     ForRoom,
 }
 
@@ -133,8 +135,8 @@ pub struct ImageSettings {
 /// - While a service waits for a dependency, a backup or a migration, Disco pulls its image if the
 ///   node is already known. The node is known if the service has a volume or a task there, or if no
 ///   other node could run the service.
-/// - Disco resolves eight tags at a time. After a registry has failed, its remaining tags get one
-///   attempt each. Each layer is verified and unpacked while the next layers download.
+/// - Disco resolves eight tags at a time. After a registry has been slow to fail, its remaining
+///   tags get one attempt each. Each layer is verified and unpacked while the next layers download.
 /// - A node downloads a layer once from each registry, even if it has the layer from another
 ///   source. This prevents access to a private layer by someone who only knows its digest. For
 ///   another repository in the same registry, the node only checks that the repository has the
@@ -146,7 +148,7 @@ pub struct Images {
     store: BlobStore,
     /// Transfers in progress, by image.
     transfers: Mutex<BTreeMap<Digest, Weak<Transfer>>>,
-    /// See `Images::pin`.
+    /// Lists of images that callers have protected from cleanup with `Images::pin`.
     pins: Mutex<Vec<Weak<[Digest]>>>,
     transfer_permits: Semaphore,
     /// The other nodes, from which this node can copy images. `None` only in tests, which open the
@@ -155,7 +157,8 @@ pub struct Images {
     pushed: PushedImages,
     /// Locked while an image is being imported from an archive.
     importing: AsyncMutex<()>,
-    /// Since when files have been arriving without a pause. They may belong to no image yet.
+    /// The time since which at least one download or import has been running without a break. A
+    /// cleanup must spare newer files, which may belong to no image yet.
     arriving_since: Mutex<Weak<SystemTime>>,
     pub(crate) room: Arc<SpaceRequests>,
 }
@@ -173,6 +176,8 @@ struct Transfer {
 }
 
 impl Images {
+    /// Opens an image store that has no access to other nodes.
+    ///
     /// # Errors
     /// The folder cannot be made.
     pub fn open(setting: ImageSettings) -> io::Result<Arc<Images>> {
@@ -314,7 +319,8 @@ impl Images {
         self.fetch_for(None, image, login, progress).await
     }
 
-    /// Like `fetch`. The runner with this socket meanwhile unpacks the layers that have arrived.
+    /// Like `fetch`, but if `runner` (the socket of the process that runs containers) is given, has
+    /// that process unpack each layer as soon as it has arrived.
     pub(crate) async fn fetch_for(
         &self,
         runner: Option<&Path>,
@@ -471,10 +477,13 @@ impl Images {
         self.complete_record(digest).await.map(|record| record.config)
     }
 
+    /// Returns the image's record if this node has all its files, from whichever source.
     async fn complete_record(&self, digest: Digest) -> Option<ImageRecord> {
         self.usable(digest, ANY_ORIGIN).await
     }
 
+    /// Returns the image's record if this node has all its files, and a name in the repository
+    /// `origin` may use them.
     #[allow(clippy::disallowed_methods, reason = "calls the store on a helper thread")]
     async fn usable(&self, digest: Digest, origin: &str) -> Option<ImageRecord> {
         let store = self.store.clone();
@@ -643,6 +652,8 @@ impl Images {
         }
     }
 
+    /// Runs `work` in a `discod __fetch` child process without input. `patience` is how long the
+    /// child retries after network failures.
     async fn child(
         &self,
         patience: Duration,
@@ -688,6 +699,8 @@ impl Images {
     }
 }
 
+/// Sends a `Request::Layers` to the runner at the socket `runner`, and returns the layers that it
+/// lacks.
 async fn ask(runner: &Path, request: Request) -> io::Result<Vec<Digest>> {
     let stream = Async::<UnixStream>::connect(SocketPath::of(runner)?.as_path()).await?;
     frame::send(&mut &stream, &request).await?;

@@ -32,7 +32,7 @@ impl ImageName {
         if self.registry == HUB { "registry-1.docker.io" } else { &self.registry }
     }
 
-    /// The registry and the repository.
+    /// Returns the registry and the repository without a tag, like `docker.io/library/nginx`.
     pub(super) fn origin(&self) -> String {
         format!("{}/{}", self.registry, self.repository)
     }

@@ -36,7 +36,8 @@ pub struct TagQuery {
     pub name: String,
     #[n(1)]
     pub login: Option<RegistryLogin>,
-    /// Also store the image's documents, because questions about them will follow.
+    /// Whether to also store the image's manifest and configuration, because the caller will soon
+    /// need its ports and volumes.
     #[n(2)]
     pub wants_documents: bool,
 }
@@ -109,7 +110,8 @@ pub enum FetchWork {
         /// Selects the image if the archive contains several.
         #[n(0)]
         name: Option<String>,
-        /// Makes a bundle of the image, which may be for any processor, and of these stored ones.
+        /// If set, the image may be for any CPU architecture, and is combined with these stored
+        /// images into one multi-architecture image.
         #[n(1)]
         joins: Option<Vec<Digest>>,
         /// The stored images whose files the new one may use without sending them. `None`: all.
@@ -161,13 +163,13 @@ pub enum FetchReport {
     Failed(#[n(0)] String),
     #[n(4)]
     Volumes(#[n(0)] Vec<String>, #[n(1)] Option<u16>),
-    /// Like `linux/amd64`. Empty: the image does not say.
+    /// The image's platforms, like `linux/amd64`. Empty if the image names none.
     #[n(5)]
     Platforms(#[n(0)] Vec<String>),
-    /// In the order of the queries.
+    /// The digest or the error for each query, in the order of the queries.
     #[n(8)]
     LookedUp(#[n(0)] Vec<Result<Digest, ResolveError>>),
-    /// See `SpaceRequests::want`. The work goes on.
+    /// Asks the daemon to free disk space until this many bytes are available. The work goes on.
     #[n(7)]
     LacksRoom(#[n(0)] u64),
 }

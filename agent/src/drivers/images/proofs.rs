@@ -16,10 +16,12 @@ use std::{fs::File, io, os::unix::fs::MetadataExt as _, path::PathBuf, time::Dur
 
 /// How long `Proof::Sound` holds: a disk can also damage a file without a write.
 const SOUND_FOR: Duration = Duration::from_secs(3600);
-/// Reading a smaller blob again costs less than that proof.
+/// A smaller blob gets no `Proof::Sound`, because hashing it again costs less than recording the
+/// proof.
 const SOUND_BYTES_MIN: u64 = 1 << 20;
 
-/// In place of a repository: the cluster itself names the image, so it may have come from anywhere.
+/// Used in place of a repository's name if a stored copy from any source is acceptable. This is for
+/// images that the cluster itself has chosen, such as pushed ones.
 pub(crate) const ANY_ORIGIN: &str = "";
 
 /// The repository of an image name, like `ghcr.io/acme/app`, or `ANY_ORIGIN` if it has none.
@@ -37,14 +39,16 @@ pub(super) fn registry_of(origin: &str) -> &str {
 /// What is known about a blob.
 #[derive(Clone, Copy)]
 pub(super) enum Proof<'a> {
-    /// This repository or registry has it.
+    /// This repository or registry has the blob.
     FileAt(&'a str),
-    /// It describes an image, of which this repository has all files.
+    /// The blob is an image's index or manifest, and this repository has all files of that image.
     ImageAt(&'a str),
-    /// It describes an image that an administrator has pushed for all projects.
+    /// The blob is the index or manifest of an image that an administrator has pushed for all
+    /// projects.
     Shared,
+    /// The blob is a layer whose uncompressed content has this digest.
     UnpacksTo(Digest),
-    /// At the time of the proof, it was on the disk and matched its digest.
+    /// When the proof was written, the blob was synced to disk and matched its digest.
     Sound,
 }
 
@@ -104,11 +108,14 @@ impl BlobStore {
         })
     }
 
+    /// Whether the uncompressed content of `blob` is known to have the digest `to`. If the two
+    /// digests are equal, the blob is not compressed and needs no proof.
     pub(super) fn is_known_to_unpack(&self, blob: &Digest, to: Digest) -> bool {
         *blob == to || self.has_proof(blob, Proof::UnpacksTo(to))
     }
 
-    /// The layers that the image's blobs only claim to unpack to.
+    /// Returns the layers of the image, by the digests of their uncompressed content, whose blobs
+    /// have not been verified to unpack to those digests. Images from earlier releases are exempt.
     pub(super) fn unverified_layers(&self, record: &ImageRecord) -> Vec<Digest> {
         if !record.needs_proofs {
             return Vec::new();
@@ -128,6 +135,8 @@ impl BlobStore {
         Ok(file)
     }
 
+    /// Returns the path of the marker file for `proof`: the blob's digest, with a hash of the fact
+    /// as its extension.
     fn proof_path(&self, blob: &Digest, proof: Proof) -> PathBuf {
         let text = match proof {
             Proof::FileAt(source) => format!("file {source}"),

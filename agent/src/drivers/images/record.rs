@@ -30,7 +30,8 @@ pub(super) struct ImageRecord {
     /// copy the image from this node.
     #[n(2)]
     pub documents: Vec<Blob>,
-    /// In a bundle: the layers for other processors.
+    /// For a bundle (an image that was pushed for several CPU architectures): the layers for the
+    /// other architectures.
     #[n(3)]
     #[cbor(default)]
     pub other_layers: Vec<Blob>,
@@ -39,7 +40,8 @@ pub(super) struct ImageRecord {
     #[n(4)]
     #[cbor(default)]
     pub manifests: BTreeMap<String, Blob>,
-    /// `false`: an earlier release has stored the image, and did not record where it came from.
+    /// Whether the image may be used only for repositories that are known to have it. `false` if an
+    /// earlier release has stored the image, and did not record where it came from.
     #[n(5)]
     #[cbor(default)]
     pub needs_proofs: bool,

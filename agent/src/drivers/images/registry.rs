@@ -90,8 +90,8 @@ impl Registry {
         })
     }
 
-    /// A mirror of the image's registry. `url` has passed `name::mirror`. It never gets the
-    /// registry's login.
+    /// Creates a client for a mirror of the image's registry. `url` must have been validated by
+    /// `name::mirror`. The mirror never gets the registry's login.
     pub(super) fn mirror(url: &str, name: &ImageName, authorities: Option<&Path>) -> Registry {
         let host = url.split('/').nth(2).unwrap_or_default();
         let http = Http::new(host, authorities);

@@ -25,10 +25,11 @@ use std::{
     time::Duration,
 };
 
-/// A cancelled fetch hands over at most this much more.
+/// A layer is sent to the runner in steps of this size, with a check for cancellation after each.
 const STEP_BYTES: u64 = 1 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Few layers grow to more than this many times their size.
+/// A layer's unpacked size is estimated as this multiple of its compressed size. Few layers grow
+/// more.
 pub(super) const UNPACKED_SIZE_FACTOR: u64 = 4;
 
 /// Unpacks the layers of `image` while the image is still downloading. The channel `download`

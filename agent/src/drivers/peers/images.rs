@@ -15,7 +15,8 @@ use tonic::Status;
 pub struct ImageSource {
     pub node: NodeId,
     image: Digest,
-    /// See `ImageQuery::origin`.
+    /// The repository in the image's name, like `ghcr.io/acme/app`. The node offers the image only
+    /// if a name in this repository may use it. Empty accepts a copy from any source.
     pub(crate) origin: String,
     /// If set, the node must not ask other nodes for the image.
     only_here: bool,

@@ -32,8 +32,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// A stream that stayed open for this long counts as healthy. When such a stream breaks, the pause
 /// is reset to its minimum.
 const HEALTHY: Duration = Duration::from_secs(1);
-/// The same reason is logged again only after a stream of this age. A call to a machine that is off
-/// takes seconds to fail.
+/// A broken stream's reason is not logged twice in a row, unless the stream has lasted this long.
+/// This is longer than `HEALTHY`, because even a call to a machine that is off takes seconds to
+/// fail.
 const LOG_AGAIN: Duration = Duration::from_secs(30);
 
 /// The connection to one node. Dropping it closes the stream.

@@ -194,8 +194,9 @@ impl Peers {
         });
     }
 
-    /// Sends this node's regular report to one manager after the other, until the leader answers.
-    /// Reports the result as `ReportAnswered` or `Removed`.
+    /// Sends this node's regular status report to one manager after the other, until the leader
+    /// answers: first to those in `try_in_order`, and then to `others`. Reports the result as
+    /// `ReportAnswered` or `Removed`.
     pub fn report(
         &self,
         report: NodeReport,
@@ -310,6 +311,7 @@ impl Peers {
         Ok(keeping(channel, blocks))
     }
 
+    /// Asks another node for facts about its machine, such as its addresses or its disk usage.
     pub(crate) async fn machine(
         &self,
         node: NodeId,
@@ -319,6 +321,7 @@ impl Peers {
         Ok(self.request_client(node, address).node_machine(request).await?.into_inner())
     }
 
+    /// Sends an order about a mirrored volume to another node, with the time limit `within`.
     pub(crate) async fn mirror(
         &self,
         node: NodeId,
@@ -339,8 +342,8 @@ impl Peers {
         Ok(self.request_client(node, address).node_usage(v1::Done {}).await?.into_inner())
     }
 
-    /// Works on the data of a volume on another node. This uses a separate connection, as
-    /// `task_exec` does.
+    /// Sends a request about a volume's data to another node, and returns its single answer. This
+    /// uses a separate connection, as `task_exec` does.
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
@@ -412,6 +415,7 @@ impl Peers {
         self.links().retain(|node, _| known(node));
     }
 
+    /// Returns a client that uses the shared connection to `node`.
     fn client(&self, node: NodeId, address: &str) -> PeerClient<Channel> {
         let channel = self.with_link(node, address, |link| link.channel.clone());
         channel.peer_client()
@@ -479,6 +483,7 @@ impl Peers {
     }
 }
 
+/// Returns whether `node` has accepted a request. Logs a failure as "cannot `what` node …".
 fn accepted(what: &str, node: NodeId, reply: Result<tonic::Response<v1::Done>, Status>) -> bool {
     if let Err(status) = &reply {
         log::warn!("cannot {what} node {node}: {}", status.message());

@@ -18,7 +18,8 @@ use std::{
 };
 use tonic::{Code, Status};
 
-/// Large enough to fill several packets, even in a network with jumbo frames of 9000 bytes.
+/// The maximum size of the large test request. It fills several packets, even in a network with
+/// jumbo frames of 9000 bytes.
 const LARGE_BYTES_MAX: usize = 32 * 1024;
 const WITHIN: Duration = Duration::from_secs(4);
 const PROBED_WITHIN: Duration = Duration::from_secs(3);

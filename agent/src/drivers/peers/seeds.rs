@@ -13,12 +13,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+/// How long the addresses from a DNS name, and those from the URL of a list, are cached.
 const NAME_KEPT: Duration = Duration::from_secs(2);
 const LIST_KEPT: Duration = Duration::from_secs(15);
 /// How long a report waits for a lookup that it has begun.
 const WAIT: Duration = Duration::from_millis(500);
 
-/// For each seed: its addresses, and when to look again. `None`: a lookup is under way.
+/// For each seed: its addresses, and when to resolve it again. That time is `None` while a lookup
+/// is running.
 pub(super) type ResolvedSeeds = BTreeMap<String, (Vec<String>, Option<Instant>)>;
 
 impl Peers {

@@ -64,9 +64,11 @@ pub(super) struct Client {
     has_reported_initial_tasks: bool,
     /// Failures since the runner last answered.
     failures: u32,
-    /// See `Reply::AllFound`.
+    /// The feature level that the runner has announced. It grows with each release that adds
+    /// features.
     runner_feature_level: u32,
-    /// Whether the runner understands `TaskCall::Lease` (see `Reply::AllFound`).
+    /// Whether the runner understands `TaskCall::Lease`, which tasks need in order to fail over to
+    /// another node.
     has_leases: bool,
     /// The tasks whose last state was `TaskEvent::Building`.
     building: BTreeSet<TaskNumber>,
@@ -76,7 +78,7 @@ pub(super) struct Client {
     withheld_uploads: BTreeMap<TaskNumber, Vec<WithheldFiles>>,
 }
 
-/// Why a conversation with the runner is over.
+/// Why a connection to the runner has ended.
 enum DisconnectCause {
     /// The connection ended. This need not be an error: a runner without tasks ends by itself.
     Broken,
@@ -281,8 +283,8 @@ impl Client {
     }
 
     /// Returns whether `order` uses a feature that the running runner does not know, so that it
-    /// would start the task differently from its declaration. A kind is the number of the
-    /// generation of commands that introduced a feature.
+    /// would start the task differently from its declaration. A "kind" is the feature level that
+    /// introduced a feature. A runner from before kind 8 is recognized by `has_old_runner`.
     fn is_too_new(&self, order: &TaskOrder) -> bool {
         let needs_kind_8 = order.has_renamed_volume || order.spec.needs_newer_runner();
         let needs_kind_10 = is_detached(&order.service)
@@ -492,6 +494,8 @@ impl Client {
         }
     }
 
+    /// Deletes old logs in the background. The logs of tasks that the runner may still know are
+    /// kept.
     fn prune_logs(&self) {
         let known = self.is_running_by_task.keys().copied().collect();
         self.change_logs("delete old logs of tasks", move |logs| logs.prune(&known));

@@ -39,11 +39,13 @@ pub struct RunnerHandle {
     /// The service manager has started the runner, so its privileges differ from those of this
     /// process.
     is_service: bool,
+    /// Limits how many `disco exec` programs run at once.
     places: Arc<Semaphore>,
     location: RunnerLocation,
     node: NodeInfo,
-    /// How many more calls of `disks` are skipped, because the runner did not answer one. The
-    /// requests about its network and about mirror support are skipped meanwhile too.
+    /// How many more calls of `disks` return without asking the runner, because an earlier one
+    /// failed. An older runner logs each request that it does not know. Meanwhile,
+    /// `network_trouble` and `mirror_support` do not ask it either.
     skipped: AtomicU32,
 }
 
@@ -167,6 +169,9 @@ impl RunnerHandle {
             .unwrap_or_default()
     }
 
+    /// Asks the runner for the tasks' memory use and for recent out-of-memory kills. The report is
+    /// empty if the runner is not running.
+    ///
     /// # Errors
     /// The runner is too old for this request.
     pub(crate) async fn memory(&self) -> io::Result<MemoryReport> {
@@ -211,12 +216,13 @@ impl RunnerHandle {
         ask(&connect(&self.location, self.node.node).await?, &request).await
     }
 
+    /// Asks the runner what its files take up on disk, and starts it if necessary.
     pub(crate) async fn disk_use(&self) -> io::Result<Vec<DiskUse>> {
         ask(&connect(&self.location, self.node.node).await?, &Request::DiskUse).await
     }
 
-    /// Always true if the service manager started the runner, because the daemon cannot read that
-    /// runner's folder.
+    /// Whether this node may have a cache of image builds to clean. Always true if the service
+    /// manager started the runner, because the daemon cannot read that runner's folder.
     #[allow(clippy::disallowed_methods, reason = "reads on a helper thread")]
     pub(crate) async fn may_have_build_cache(&self) -> bool {
         let folder = build_cache::folder(&self.location.tasks, self.node.cluster);
@@ -252,6 +258,8 @@ impl RunnerHandle {
         ask(&stream, &Request::Neighbours { cluster: self.node.cluster, query: query.into() }).await
     }
 
+    /// Asks the runner for the checksums and the size of the host folder `path`. Returns `None` if
+    /// its files cannot be listed.
     pub(crate) async fn folder_sums(
         &self,
         path: &str,
@@ -259,6 +267,8 @@ impl RunnerHandle {
         ask(&self.wake().await?, &Request::FolderSums(path.into())).await
     }
 
+    /// Asks the runner whether the host `path` has data. If `path` is a CDI device name, such as
+    /// `nvidia.com/gpu=all`, asks whether this node has that device.
     pub(crate) async fn is_filled(&self, path: &str) -> io::Result<bool> {
         ask(&connect(&self.location, self.node.node).await?, &Request::IsFilled(path.into())).await
     }
@@ -354,6 +364,8 @@ impl VolumeConnection {
         let _ = self.0.get_ref().shutdown(Shutdown::Both);
     }
 
+    /// Signals that no more data follows, and waits for the runner's answer.
+    ///
     /// # Errors
     /// The runner is gone.
     pub async fn answer(self) -> io::Result<VolumeAnswer> {
@@ -410,6 +422,8 @@ impl Drop for ExecConnection {
 }
 
 impl ExecWriter {
+    /// Sends input to the program: data, the end of its input, or a new terminal size.
+    ///
     /// # Errors
     /// The runner is gone.
     pub async fn write(&mut self, input: &ExecInput) -> io::Result<()> {

@@ -38,7 +38,7 @@ pub(super) const OLD_RUNNER: &str = "the runner (the process that runs tasks) is
                                      service: `disco upgrade` replaces it";
 
 pub(crate) struct Fetches {
-    /// Whether the runner would skip options of containers that are newer than itself.
+    /// Whether the runner is so old that it would silently ignore some container options.
     pub has_old_runner: AtomicBool,
     /// Whether all tasks of this node are known, and so all images that they need.
     knows_tasks: AtomicBool,
@@ -53,10 +53,12 @@ pub(crate) struct Fetches {
     /// Held during each prefetch. Prefetches thus use only one of the node's download slots, and
     /// leave the others to tasks.
     prefetching: smol::lock::Mutex<()>,
-    /// The images whose prefetch has not ended, by digest and name. The name counts too, because
-    /// each repository must prove that it has the image.
+    /// The images whose prefetch has not ended, by digest and name. The name is part of the key,
+    /// because a copy from one repository cannot be used for another until that one has proved that
+    /// it has the image.
     queued: Mutex<BTreeMap<(Digest, String), Purpose>>,
-    /// Protects the upcoming images from clean-ups, because a standby may wait for months.
+    /// Protects the images from `set_upcoming` against cleanups, because a node may wait for months
+    /// before it takes over a service.
     upcoming_pin: Mutex<Option<Arc<[Digest]>>>,
 }
 
@@ -158,7 +160,8 @@ impl Fetches {
         self.task_fetches().insert((number, version.is_some()), fetch);
     }
 
-    /// Fetches images for the mirror of a volume. Each call keeps them for one more clean-up.
+    /// Fetches in advance the images of the services whose volume this node mirrors. Each call
+    /// protects them from the next routine cleanup.
     pub(crate) fn prefetch(self: &Arc<Fetches>, images: Vec<(Image, Option<SecretValue>)>) {
         self.enqueue(images, Purpose::Mirror);
     }
@@ -256,6 +259,8 @@ impl Fetches {
         self.images.config(container.image.digest?).await.map(Box::new)
     }
 
+    /// Protects a task's images from cleanup until `forget` is called, including its service's
+    /// previous image, which a rollback needs.
     pub(super) fn protect_images_of(&self, order: &TaskOrder) {
         self.uses(
             order.number,
@@ -294,7 +299,9 @@ impl Fetches {
         self.spawner.0.spawn(clean_up).detach();
     }
 
-    /// Deletes at once what no task needs now.
+    /// Frees disk space by deleting the images that no task needs now, even recently used ones.
+    /// Keeps pushed images and those for a rollback. Does nothing until all tasks of this node are
+    /// known.
     pub(crate) async fn make_room(&self) {
         if self.knows_tasks.load(Ordering::Relaxed) {
             let used = self.image_usage().by_task.iter().map(|(_, digest)| *digest).collect();
@@ -302,8 +309,8 @@ impl Fetches {
         }
     }
 
-    /// Turns off the cleanup of images. A node without its store does not know which images were
-    /// pushed, and may hold their only files.
+    /// Turns off the cleanup of images. Call this if the node's Raft store is damaged: the node
+    /// then does not know which images were pushed, and may have their only copies.
     pub(crate) fn keep_all(&self) {
         self.is_cleanup_disabled.store(true, Ordering::Relaxed);
     }
@@ -340,8 +347,8 @@ impl Fetches {
         }
     }
 
-    /// Always true if the service manager started the runner, because the daemon cannot read that
-    /// runner's folder.
+    /// Whether the runner may have unpacked layers to clean up. Always true if the service manager
+    /// started the runner, because the daemon cannot read that runner's folder.
     #[allow(clippy::disallowed_methods, reason = "reads on a helper thread")]
     async fn may_have_layers(&self) -> bool {
         let folder = self.runner_location.tasks.join(layers::FOLDER);
@@ -380,7 +387,7 @@ struct Used {
     /// A task can need several images: its own, images with files from the folder of cluster.js,
     /// and the image of the version that will replace it.
     by_task: BTreeSet<(TaskNumber, Digest)>,
-    /// See `TaskOrder::earlier_image`.
+    /// For each task, the image of its service's previous version, which is kept for a rollback.
     earlier: BTreeMap<TaskNumber, Digest>,
     /// All images that tasks have needed since the last clean-up.
     recent: BTreeSet<Digest>,

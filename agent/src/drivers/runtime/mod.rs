@@ -107,8 +107,8 @@ impl TaskRuntime {
         Ok(TaskRuntime { calls, needs_switch, logs, runner, images, fetches })
     }
 
-    /// While the node is part of a network, the runner must run even without tasks, because it
-    /// keeps the switch.
+    /// Sets whether this node is part of a container network. While it is, the runner is kept
+    /// running even without tasks, because it hosts the network's virtual switch.
     pub(crate) fn set_has_network(&self, has_network: bool) {
         // Sending fails only when the daemon is stopping.
         let _ = self.needs_switch.force_send(has_network);

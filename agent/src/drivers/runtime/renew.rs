@@ -22,6 +22,7 @@ const TELLS_WITHIN: Duration = Duration::from_secs(5);
 /// The result of [`renew`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RenewOutcome {
+    /// The runner has just switched to this program.
     Now,
     /// The runner was already running this program.
     Before,

@@ -45,14 +45,15 @@ impl Renewals {
         }
     }
 
-    /// Looks at the processes now, because the daemon's program is confirmed or the runner may have
-    /// a new one.
+    /// Triggers an immediate check of the helper processes. Call this when the daemon's binary has
+    /// been confirmed, or when the runner may have got a new binary.
     pub(crate) fn wake(&self) {
         // If the channel is full, a wake-up is already pending.
         let _ = self.wake_channel.0.try_send(());
     }
 
-    /// The processes that run another program than the daemon. `None`: that is being found out.
+    /// Returns the helper processes that run another binary than the daemon, or `None` before the
+    /// first check has finished.
     pub fn old(&self) -> Option<Vec<OldProcess>> {
         self.old.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -130,11 +131,13 @@ impl Renewals {
         let mut residents = self.residents.lock().await;
         let runner_digest = match renew::program_of(runner.socket()).await {
             Ok(program) => program,
-            // On a busy machine, a new runner needs a while for the digest of its program.
+            // A timeout does not show that the runner is old: on a busy machine, a new runner needs
+            // a while to hash its binary. The caller tries again later.
             Err(error) if error.kind() == io::ErrorKind::TimedOut && runner.is_service() => {
                 return Err(error);
             }
-            // A runner that does not know the question is old.
+            // Assume that the runner is too old for the request. The empty digest matches no
+            // binary.
             Err(_) => Some(String::new()),
         };
         // After a reboot, the service manager may not have started the runner yet.

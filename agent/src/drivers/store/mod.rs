@@ -164,6 +164,8 @@ impl Store {
         result
     }
 
+    /// Saves a copy of the store's file before a batch replaces its content, which may include
+    /// writes that no other node has.
     fn set_aside(&self) -> Result<(), StoreError> {
         let copy = safety_copy::copy(&self.path)
             .map_err(|e| StoreError::io("keep a copy of", &self.path, e))?;

@@ -20,10 +20,12 @@ use std::{
 pub(super) struct ReservingFile {
     inner: FileBackend,
     file: File,
-    /// The length that redb has set. The file may have a former, greater one, as after a crash
-    /// while it shrinks.
+    /// The length that redb has set. The file itself may be longer, because it is not shrunk while
+    /// disk space is short.
     length: AtomicU64,
-    /// For a file system that copies on write, and so needs new blocks anyway.
+    /// Reserved space outside this file, which is freed if a write finds the disk full.
+    /// Preallocation does not help on a copy-on-write file system, where each write needs new
+    /// blocks.
     reserve: DiskReserve,
 }
 

@@ -9,8 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// After this many copies, each new one replaces the last, so that a node that differs again and
-/// again does not fill its disk.
+/// After this many copies, each new one replaces the last, so that a node whose state is replaced
+/// again and again does not fill its disk.
 const COPIES_MAX: u32 = 8;
 
 /// Makes a durable copy of the store's file before its content is replaced, and returns the copy's

@@ -285,6 +285,7 @@ impl Images {
         Some(false)
     }
 
+    /// Returns the images that are being fetched, unpacked or pushed now. A cleanup must keep them.
     pub(super) fn in_transfer(&self) -> Vec<Digest> {
         self.transfers()
             .iter()
