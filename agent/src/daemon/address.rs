@@ -31,7 +31,8 @@ pub(super) async fn follow(
         async_io::Timer::after(LOOK_EVERY).await;
         let Ok(addresses) = syscall::interface_addresses() else { continue };
 
-        // Do not restart while a new binary is on trial after an upgrade.
+        // Do not restart while the machine still has the address, or while a new binary is on trial
+        // after an upgrade.
         if addresses.iter().any(|(_, ip)| *ip == current_address.ip()) || programs.trial().is_some()
         {
             continue;

@@ -125,7 +125,7 @@ impl DiskCleaner {
         let answer = Box::pin(self.runner.clean_build_cache(order));
         let result = match with_timeout(ANSWERS_WITHIN, answer).await {
             Some(Ok(result)) => result,
-            // An older runner does not know the request.
+            // The request has failed, for example because the runner is too old for it.
             Some(Err(_)) => CacheCleanupResult::Done,
             None => CacheCleanupResult::Progress,
         };
@@ -172,7 +172,8 @@ impl DiskCleaner {
         if free < DISK_AMPLE_BYTES { desired_free.checked_sub(free) } else { None }
     }
 
-    /// Returns how many bytes a push, a pull or a backup lacks.
+    /// Returns how many more bytes must be freed for a waiting image push, image pull or backup, or
+    /// `None` if none is waiting for space.
     pub(super) fn bytes_needed_by_transfers(&self) -> Option<u64> {
         self.images.room.missing(free_space::left_at(&self.data_dir).ok()?)
     }
@@ -182,6 +183,8 @@ impl DiskCleaner {
     }
 }
 
+/// Whether the disk is nearly full. A large disk does not count while `DISK_AMPLE_BYTES` are still
+/// free, unless it is running out of inodes.
 fn is_short(disk: &DiskState) -> bool {
     disk.used_percent >= DISK_SHORT_PERCENT && (disk.lacks_inodes || disk.free < DISK_AMPLE_BYTES)
 }

@@ -14,7 +14,8 @@ use std::time::Duration;
 /// waiting for the driver's result.
 const ANSWER_MAX: Duration = Duration::from_secs(120);
 
-/// Evaluates an expression in the cluster.js of the first project. Blocks its thread.
+/// Evaluates an expression in the cluster.js of the cluster's default project (`FIRST`). Blocks its
+/// thread.
 ///
 /// # Errors
 /// The JavaScript function has failed, or no answer came in time. The error is a message for the

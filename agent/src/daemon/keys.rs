@@ -55,8 +55,9 @@ impl Keys {
         Keys { files, trust, due, heard_due }
     }
 
-    /// Uses the keyring from now on, and queues its write. `None` deletes the keyring. The replica
-    /// gets `Input::Saved` once the change is durable.
+    /// Uses `keyring`, the cluster's secret keys, from now on, and queues its write to disk. `None`
+    /// deletes the keyring. The replica (the node's decision logic) gets `Input::Saved` once the
+    /// change is durable.
     ///
     /// # Errors
     /// The CA key in the keyring is not this cluster's. Nothing is changed in that case.

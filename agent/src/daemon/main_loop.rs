@@ -66,12 +66,16 @@ pub(crate) struct MainLoop {
     /// The running backups and restores that use storage other than a node's repository, such as a
     /// bucket. They are cancelled when this node stops being the leader.
     pub bucket_backups: Vec<smol::Task<()>>,
+    /// The running job that prunes or moves a backup repository. Replacing or dropping it cancels
+    /// the job.
     pub pruning: Option<smol::Task<()>>,
     /// The background job that tells the tasks of `cluster.deploy` to check for new commits.
     pub polls: Option<smol::Task<()>>,
     pub provider: Option<Provider>,
     pub runtime: TaskRuntime,
     pub links: Links,
+    /// The connection on which the proxy reports which sleeping tasks to wake, and which idle tasks
+    /// to stop. `None` while no task of this node has the option `sleep`.
     pub sleep: Option<SleepHandle>,
     pub ingress: Ingress,
     pub drains: Drains,
@@ -177,7 +181,8 @@ impl MainLoop {
         self.replica.handle(input, self.clock.now());
     }
 
-    /// Tells the runner (the process that runs tasks) when this node's lease began. Converts
+    /// Tells the runner (the process that runs tasks) when this node's lease began. The lease is
+    /// the time-limited permission to run tasks that another node could take over. Converts
     /// `since_ms` from the daemon's clock to the time since boot, which the runner uses.
     fn pass_lease_to_runner(&mut self, since_ms: u64) {
         // Read the clocks in this order, so that a delay between the two readings can only make the
@@ -252,6 +257,8 @@ impl MainLoop {
             Effect::UploadBackup { id, backup } => backup::upload(&self.api, id, *backup),
             Effect::CallProvider { id, call, script } => match &self.provider {
                 Some(provider) => {
+                    // The provider's script runs in a process of its own, so first end the idle
+                    // processes of other scripts.
                     if script.is_some() {
                         self.script.end_idle();
                     }

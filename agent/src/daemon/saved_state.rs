@@ -113,7 +113,8 @@ impl SavedState {
         });
     }
 
-    /// Carries out `Effect::TestDisk`.
+    /// Queues a small durable write, and tells the replica when it is done, so that the replica can
+    /// measure how slow the disk is.
     #[allow(clippy::disallowed_methods, reason = "writes in the disk queue")]
     pub(super) fn test_disk(&self) {
         let (files, replica) = (self.files.clone(), self.replica.clone());

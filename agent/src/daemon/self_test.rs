@@ -1,5 +1,6 @@
-//! Tests this node's disks, memory and processes again and again, and tells the replica what is
-//! wrong. Each round also runs the disk cleaner, and lets the history record a minute.
+//! Regularly tests this node's disks, memory and processes, and tells the replica (the node's
+//! decision logic) what is wrong. Each round also runs the disk cleaner, and lets the history
+//! record a minute.
 
 use super::{
     disk_cleaner::{DiskCleaner, NextStep},
@@ -36,12 +37,13 @@ use std::{
 };
 
 const EVERY: Duration = Duration::from_millis(SELF_TEST_EVERY_MS);
-/// The pause while something waits for room, or while room is being made.
+/// The pause between rounds while a transfer waits for disk space, or while space is being freed.
 const SOON: Duration = Duration::from_millis(300);
 const ANSWERS_WITHIN: Duration = Duration::from_secs(4);
 /// A disk that is silent for this long has failed. A busy one can take many seconds.
 const DISK_HANGS_AFTER: Duration = Duration::from_secs(60);
 const MIRRORS_EVERY_ROUNDS: u64 = 6;
+/// The disk cleaner does not run until this long after the start.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 /// Free space is reported in steps of this size, so that a quiet disk causes no reports.
 const STEP_BYTES: u64 = 1 << 20;
@@ -232,6 +234,8 @@ impl SelfTest {
                 self.replica.report(Input::Conditions(conditions.clone()));
             }
 
+            // Start the next round soon if a transfer is waiting for space, or if the cleanup is
+            // making progress.
             let is_urgent = match next {
                 NextStep::Nothing => {
                     began.elapsed() < SETTLED_AFTER && cleaner.bytes_needed_by_transfers().is_some()

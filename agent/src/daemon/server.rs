@@ -56,8 +56,8 @@ impl Server {
             peers,
             identify_caller,
             take_link,
-            // These are call-backs as on a telephone: a node behind NAT cannot be dialed, so this
-            // node asks it to connect here. The server must recognize those connections.
+            // This node cannot connect to a node behind NAT, so it asks that node to connect here
+            // instead (a callback). The server must recognize those connections.
             callbacks: api.peers.callbacks(),
             ..server_limits()
         };

@@ -61,6 +61,7 @@ pub struct Config {
     pub file: Option<PathBuf>,
     /// Continue in the background; see `process/detach.rs`.
     pub detach: bool,
+    /// With `detach`: wait until the process that started the daemon has saved its pid.
     pub await_record: bool,
     /// The node's display name. `None`: use the machine's host name.
     pub name: Option<String>,
@@ -74,6 +75,7 @@ pub struct Config {
     /// The absolute path of a file with the join token. The file is read only when the token is
     /// needed: see `Config::join_token`.
     pub token_file: Option<PathBuf>,
+    /// Whether this node creates a new cluster if it is in none and cannot join one.
     pub originate: bool,
     /// If the node has seeds: how long it looks for an existing cluster before it creates a new
     /// one.
@@ -90,6 +92,7 @@ pub struct Config {
     /// While this node is the leader: how long another node may be silent before it is declared
     /// lost.
     pub lost_after_ms: u64,
+    /// How long to wait for a manager at startup before running the last assigned tasks.
     pub alone_after_ms: u64,
     pub on_stop: OnStop,
     /// The absolute path of the runner's socket, if the service manager starts the runner. `None`:
@@ -99,6 +102,7 @@ pub struct Config {
     pub docker: Option<PathBuf>,
     /// The absolute path of the block device for all volumes of this node.
     pub volumes_device: Option<PathBuf>,
+    /// The memory, CPU and disk limits for all tasks together.
     pub share: ResourceShare,
     pub has_memory_guard: bool,
     /// The URLs of registries to ask before Docker Hub.
@@ -119,8 +123,9 @@ pub enum ProviderConfig {
     Local { root: PathBuf, binary: PathBuf },
     /// Credentials come from the places where Amazon's own tools look for them.
     Aws { region: String, endpoint: Option<String> },
-    /// The script and its token are a secret of the cluster. `own_address` is `advertise`, by which
-    /// the leader finds itself in a list.
+    /// A user's script manages the machines. The script and its token are stored as a secret of the
+    /// cluster. `own_address` is the setting `advertise`, by which the leader recognizes itself in
+    /// the provider's list of machines.
     Script { own_address: Option<String> },
 }
 
@@ -547,6 +552,8 @@ impl Sources {
             provider: self.provider()?,
         };
 
+        // An image with a project also has a token for volunteers, which are machines that other
+        // people contribute. Label the nodes from the image itself, to tell the two kinds apart.
         if config
             .image
             .as_ref()

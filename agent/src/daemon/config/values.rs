@@ -82,6 +82,7 @@ impl RawValue {
             .filter(|bytes| (16 << 20..1 << 60).contains(bytes))
     }
 
+    /// Parses a number of processors, such as 0.5, into thousandths of a processor.
     pub(super) fn cpus_milli(&self) -> Option<u32> {
         let cpus = match self {
             RawValue::Toml(toml::Value::Float(cpus)) => *cpus,
@@ -191,6 +192,7 @@ impl RawValue {
         self.text()?.parse().ok()
     }
 
+    /// Returns the value if it has the form of a join token (`DISCO1-…`).
     pub(super) fn token(&self) -> Option<String> {
         let text = self.text()?;
         let plain = text.len() <= 256

@@ -57,6 +57,7 @@ pub fn detach(await_record: bool, config_file: Option<&Path>) -> io::Result<Deta
     Ok(Detached::Background)
 }
 
+/// Whether the file `pid` beside the configuration file names this process.
 fn is_recorded(config_file: &Path) -> bool {
     let record = ProcessRecord::read(&config_file.with_file_name("pid"));
     matches!(record, Ok(Some(record)) if record.is_ours())

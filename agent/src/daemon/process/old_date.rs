@@ -1,5 +1,8 @@
-//! Remembers across restarts since when this machine's clock has been earlier than the newest time
-//! in its store. The replica decides from that how long scheduled backups wait for the clock.
+//! Remembers across restarts that this machine's clock is behind.
+//!
+//! A daemon starts with an *old date* if the clock shows an earlier time than the newest one in its
+//! store. Scheduled backups then wait a while for the clock to be set. This module records when
+//! that wait began, so that it also ends on a machine that never runs for long.
 
 use disco_core::logic::replica::{OldDate, Replica};
 use disco_os::{helpers, plain_file, process};
@@ -14,8 +17,9 @@ const FILE: &str = "old-date";
 const FILE_BYTES_MAX: u64 = 64;
 const CHECK_CLOCK_EVERY: Duration = Duration::from_secs(10);
 
-/// Tells a new replica about an earlier start with an old date, and records this start if it is the
-/// first one. Errors are not fatal: without the record, the wait only begins anew.
+/// Lets a new `replica` (the node's decision logic) continue an earlier daemon's wait for the clock
+/// to be set. If the wait begins with this start, records that in the data dir; if the clock is not
+/// behind, deletes the record. Errors are not fatal: without the record, the wait only begins anew.
 #[allow(clippy::disallowed_methods, reason = "runs before the node serves")]
 pub(in crate::daemon) fn continue_wait(replica: &mut Replica, data_dir: &Path, spawner: &Spawner) {
     let path = data_dir.join(FILE);
@@ -39,8 +43,9 @@ pub(in crate::daemon) fn continue_wait(replica: &mut Replica, data_dir: &Path, s
     }
 }
 
-/// Deletes the record at `path` once the clock shows `stored_ms` or later. The stored time was right
-/// then, so the next boot with an old date must get the whole wait.
+/// Deletes the record at `path` once the clock shows `stored_ms` or later. That shows that the
+/// clock was wrong and the stored time was right, so the next boot with a clock that is behind must
+/// wait in full again.
 #[allow(clippy::disallowed_methods, reason = "deletes on a helper thread")]
 async fn delete_when_clock_reaches(stored_ms: u64, path: PathBuf) {
     let stored_time = UNIX_EPOCH + Duration::from_millis(stored_ms);

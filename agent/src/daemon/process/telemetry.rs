@@ -304,6 +304,7 @@ impl Flow {
         Some(std::mem::take(&mut self.dropped))
     }
 
+    /// Whether to check the log file's size now, which is done once every 256 lines.
     fn must_check_file(&self) -> bool {
         self.written.is_multiple_of(256)
     }

@@ -67,6 +67,8 @@ pub(super) struct RunningNode {
 }
 
 impl RunningNode {
+    /// Runs the main loop until it ends. Then saves the usage history, gives the last replies a
+    /// moment to be sent, and cancels the background jobs.
     pub(super) async fn run_until_stopped(self) -> LoopExit {
         let ended = self.ended.await;
         log::info!("the node is stopping: {}", ended.why);
@@ -112,6 +114,8 @@ pub(super) fn start_node(
     let opened = store_check.and_then(|()| Store::open(&store_path, OpenMode::Existing));
     let (mut store, damage) = store_or_damage(opened, || !identity.originating && has_tasks())?;
     let restored = store.as_mut().map(Store::load).unwrap_or_default();
+    // The new cluster's first state was stored, but the daemon stopped before it had noted that in
+    // the identity file.
     if identity.originating && restored.member.is_some() {
         identity.originating = false;
         data_dir.save_identity(&identity)?;
@@ -188,6 +192,8 @@ pub(super) fn start_node(
         links.clone(),
     )?;
 
+    // Without its store, the node does not know which images users have pushed, so it must not
+    // delete any.
     if damage.is_some() {
         runtime.fetches.keep_all();
     }
@@ -243,8 +249,9 @@ pub(super) fn start_node(
         None => None,
     };
 
-    // An administrator may have replaced the program while the node was not running, or an earlier
-    // daemon may have left a renewal undone.
+    // Start the job that upgrades the helper processes (the runner and the proxies) to this binary.
+    // They may be outdated even now: an administrator may have replaced the binary while the node
+    // was not running, or an earlier daemon may have left their upgrade undone.
     let replica_handle = handle.clone();
     let report = move |old| replica_handle.report(Input::OldProcesses(old));
     spawner
@@ -279,6 +286,8 @@ pub(super) fn start_node(
         identity.cluster,
         config.listen
     );
+    // Deploy the project that the machine image includes, if any. The node stops when any of the
+    // futures below ends, so this one stays pending afterwards.
     let applied = first_apply::run(
         identity.node,
         config.image.clone(),

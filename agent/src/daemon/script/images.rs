@@ -41,14 +41,15 @@ pub(super) struct Registries<'a> {
     /// cluster lacks images and files that `disco apply` would upload.
     pub is_plan: bool,
     pub scope: &'a VersionScope,
-    /// The registry whose image has just failed without a login.
+    /// Set to a registry's host if a lookup there has failed and the project has no login for it,
+    /// so that the client can supply one.
     pub without_login: std::sync::OnceLock<String>,
 }
 
 /// What a plan says about the images.
 pub(super) struct Findings {
     pub warnings: Vec<String>,
-    /// See `ApplyPlan::moved_tags`.
+    /// The stateful services whose tag now points to another image, each with that tag.
     pub moved_tags: BTreeMap<String, String>,
 }
 
@@ -140,6 +141,8 @@ impl Registries<'_> {
             && self.scope.pull_policy(name) != Some(PullPolicy::Never)
     }
 
+    /// Returns the result for `image` from `answers`, the lookups that were made in advance. Asks
+    /// the registry if there is none.
     async fn answer(&self, answers: &Answers, image: &Image) -> Result<Digest, ResolveError> {
         match answers.get(&image.name) {
             Some(answer) => answer.clone(),
@@ -367,7 +370,7 @@ impl Resolver<'_> {
     async fn prefer_published(&mut self, service: &str, image: &mut Image) {
         let (registries, known) = (self.registries, self.known);
         let Some(name) = registries.scope.registry_images.get(service) else { return };
-        // Only images that Disco builds have an owning project in their name.
+        // Only an image that is made from the project's folder has the project in its name.
         let is_built = owner(&image.name).is_some();
         if !is_built {
             return;

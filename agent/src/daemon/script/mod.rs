@@ -87,7 +87,8 @@ impl ScriptHandle {
         }
     }
 
-    /// Ends the idle executors, because the provider's script is about to start one.
+    /// Ends the idle executors (script processes). Call this before the provider's script starts a
+    /// process of its own.
     pub(super) fn end_idle(&self) {
         let _ = self.0.try_send((None, LaneMessage::EndIfIdle));
     }
@@ -100,6 +101,8 @@ impl ScriptHandle {
     }
 }
 
+/// Whether `call` only previews a deployment. The script then has no stored version yet, so its
+/// version number is 0.
 fn is_plan(call: &ScriptCall) -> bool {
     call.hook == ScriptHook::Configure && call.modules.version == 0
 }
@@ -149,7 +152,8 @@ struct LaneWorker {
     messages: Receiver<LaneMessage>,
     replica: ReplicaHandle,
     node_facts: NodeFacts,
-    /// The client part of this lane's request ids.
+    /// The client id of this lane's writes to the cluster. Together with `sequence`, it lets the
+    /// cluster recognize a retried write.
     client: u64,
     sequence: u64,
     loaded: Option<LoadedScript>,

@@ -76,7 +76,8 @@ pub(super) struct ScriptFunctions {
     /// because CI pipelines make plans for changes that nobody has reviewed yet.
     hides_secrets: bool,
     has_hidden_secrets: Cell<bool>,
-    /// See `ScriptReport::refusal`.
+    /// The first call that was refused for lack of a permission. It is reported even if the script
+    /// catches the error.
     refusal: RefCell<Option<String>>,
     /// Says how the script last got output of a task, like "it read the log of `web`".
     output_source: RefCell<Option<String>>,
@@ -88,7 +89,7 @@ pub(super) struct ScriptFunctions {
     stopped_timers: RefCell<Vec<u32>>,
     /// The script's log, and the hook's name in it. `None` for plans and for `disco eval`.
     log: Option<(ScriptLog, String)>,
-    /// See `ScriptReport::output`.
+    /// What the script has printed. `None` unless a user is waiting for the call.
     output: Option<RefCell<String>>,
     /// The proxies through which the script reaches services, by service and port.
     proxies: RefCell<BTreeMap<(String, u32), ServiceProxy>>,
@@ -402,7 +403,9 @@ impl ScriptFunctions {
 
         self.project.use_full_names(&mut spec);
         let full_name = self.project.full_name(&name);
-        // The last argument of `check_service` is an external address that needs no permission.
+        // The last argument of `check_service` is an `external` address that needs no permission.
+        // Passing the service's own skips that check here. The cluster makes it when it applies the
+        // change, because it knows the deployed address.
         if let Some(permissions) = self.permissions {
             permissions
                 .check_service(&full_name, &spec, spec.external.as_deref())
@@ -510,8 +513,8 @@ impl ScriptFunctions {
         Ok(values.into())
     }
 
-    /// Resolves when the cluster has exactly `nodes` ready nodes. There is no timeout here: the
-    /// hook's own time limit applies.
+    /// Implements `cluster.scale()`: sets the number of nodes, and waits until exactly `nodes` are
+    /// ready. There is no timeout here: the hook's own time limit applies.
     async fn scale(&self, nodes: u32) -> Result<Value, String> {
         self.write(Command::Scale(nodes)).await?;
         loop {

@@ -62,8 +62,8 @@ pub(crate) async fn look_around(
         let mut has_warned = false;
 
         loop {
-            // A machine may boot before its network is up. It must not conclude from that that
-            // there is no cluster.
+            // A machine may boot before its network is up. If the seeds cannot be looked up, it
+            // must not conclude that there is no cluster.
             let seeds_are_unavailable = image.is_some_and(MachineImage::has_project)
                 && !disco_provider::seeds::any_answers(&config.seeds).await;
             let mut findings = match applicant.round(&config.seeds).await? {

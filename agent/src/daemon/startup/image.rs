@@ -69,6 +69,8 @@ impl MachineImage {
         Ok(MachineImage { authority, token, volunteers })
     }
 
+    /// Whether the image includes a project to deploy. Only such an image has a token for
+    /// volunteers.
     pub(super) fn has_project(&self) -> bool {
         self.volunteers.is_some()
     }

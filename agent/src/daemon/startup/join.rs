@@ -90,7 +90,9 @@ pub(in crate::daemon) async fn join(
 
 /// The result of asking every seed once.
 pub(in crate::daemon) enum SeedRound {
+    /// A seed has admitted this node.
     In(Box<Identity>),
+    /// No seed has admitted this node.
     Out {
         asked: usize,
         /// The addresses of the seeds whose CA differs from the one in the token.
@@ -160,7 +162,7 @@ impl<'a> JoinApplicant<'a> {
         self.node
     }
 
-    /// PKCS#8 DER.
+    /// Returns the node's private key, as PKCS#8 DER.
     pub(in crate::daemon) fn key(&self) -> &[u8] {
         &self.key
     }
