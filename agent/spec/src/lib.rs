@@ -31,7 +31,7 @@ mod zone;
 pub use build::{BuildSpec, BuildValue};
 pub use container::network::check_shared_networks;
 pub use network::address_ranges;
-pub use options::{SERVICE_OPTIONS, ScalarKind, ServiceOption};
+pub use options::{SERVICE_OPTIONS, ScalarKind, ServiceOption, takes_secret};
 pub use zone::ZONES;
 
 use serde_json::Value;

@@ -97,6 +97,19 @@ pub const SERVICE_OPTIONS: &[ServiceOption] = &[
     container("compose", Typed, "true"),
 ];
 
+/// Returns whether text with a Compose variable's value is stored as a secret at `path` in
+/// `x-disco`. The path has the option's name, and then the keys of the maps inside it.
+pub fn takes_secret(path: &[&str]) -> bool {
+    match path {
+        // The address and the headers often contain a token. The other fields must be plain values.
+        ["logs", "to"] | ["logs", "headers", _] => true,
+        [name, ..] => SERVICE_OPTIONS.iter().any(|option| {
+            option.name == *name && matches!(option.scalars, TextOrSecret | TypedOrSecret)
+        }),
+        [] => false,
+    }
+}
+
 /// Describes an option that any service may have.
 const fn any(name: &'static str, scalars: ScalarKind, example: &'static str) -> ServiceOption {
     ServiceOption { name, needs_image: false, scalars, example }

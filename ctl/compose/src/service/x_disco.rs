@@ -14,8 +14,8 @@ use crate::{
 };
 use disco_spec::{
     SERVICE_OPTIONS,
-    ScalarKind::{self, Text, TextOrSecret, TypedOrSecret},
-    check_volume,
+    ScalarKind::{self, Text, TextOrSecret},
+    check_volume, takes_secret,
 };
 use serde_json::{Map as Options, Value as Json, json};
 
@@ -32,7 +32,7 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
 
     for entry in &options.0 {
         let option = entry.name.as_str();
-        let mut value = json_of(service, &entry.value, option, option, false);
+        let mut value = json_of(service, &entry.value, &[option], option, false);
         name_services(service, option, &mut value);
 
         // Normalize short forms, and remove the options that conflict with this one.
@@ -123,7 +123,7 @@ pub(crate) fn of_volume(service: &Service, volume: &Node) -> Result<Option<Json>
 fn volume_options_as_json(service: &Service, node: &Node) -> Json {
     let option = "volume";
     let is_text = false;
-    json_of(service, node, option, option, is_text)
+    json_of(service, node, &[option], option, is_text)
 }
 
 fn scalars(name: &str) -> Option<ScalarKind> {
@@ -134,30 +134,35 @@ fn takes_only_strings(name: &str) -> bool {
     INNER_TEXTS.contains(&name) || matches!(scalars(name), Some(Text | TextOrSecret))
 }
 
-/// Converts a YAML value inside the `x-disco` option `option` to JSON. `name` is used to name a
-/// secret, if the value must be stored as one. It consists of the keys so far, like `env-TOKEN`.
+/// Converts a YAML value inside `x-disco` to JSON. `path` has the option's name, and then the keys
+/// of the maps that lead to the value. `name` is used to name a secret, if the value must be stored
+/// as one. It consists of the keys and list positions so far, like `env-TOKEN`.
 ///
 /// An unquoted `80` or `true` normally becomes a JSON number or boolean. It stays a string where
 /// only strings are allowed: in the whole option, or below one of its fields (`is_text`).
-fn json_of(service: &Service, node: &Node, option: &str, name: &str, is_text: bool) -> Json {
-    let convert_child = |node: &Node, key: &str| {
+fn json_of(service: &Service, node: &Node, path: &[&str], name: &str, is_text: bool) -> Json {
+    let option = path[0];
+    let convert_child = |node: &Node, path: &[&str], key: &str| {
         let is_text = is_text || field_takes_only_strings(option, key);
-        json_of(service, node, option, &format!("{name}-{key}"), is_text)
+        json_of(service, node, path, &format!("{name}-{key}"), is_text)
     };
     match &node.value {
         Value::Null => Json::Null,
         Value::List(items) => items
             .iter()
             .enumerate()
-            .map(|(index, item)| convert_child(item, &index.to_string()))
+            .map(|(index, item)| convert_child(item, path, &index.to_string()))
             .collect(),
         Value::Map(map) => map
             .0
             .iter()
-            .map(|entry| (entry.name.clone(), convert_child(&entry.value, &entry.name)))
+            .map(|entry| {
+                let path = [path, &[entry.name.as_str()]].concat();
+                (entry.name.clone(), convert_child(&entry.value, &path, &entry.name))
+            })
             .collect(),
         // The value of a variable may be confidential, so store it as a secret where possible.
-        Value::Text(text) if accepts_secrets(option) && text.has_variable_values() => {
+        Value::Text(text) if takes_secret(path) && text.has_variable_values() => {
             service.shared.secrets.value(text, service.name, name)
         }
         Value::Text(text)
@@ -167,11 +172,6 @@ fn json_of(service: &Service, node: &Node, option: &str, name: &str, is_text: bo
         }
         Value::Text(text) => scalar::typed(&text.text).unwrap_or_else(|| json!(text.text)),
     }
-}
-
-/// Returns whether the values of the service option `option` may be references to secrets.
-fn accepts_secrets(option: &str) -> bool {
-    matches!(scalars(option), Some(TextOrSecret | TypedOrSecret))
 }
 
 /// Returns whether the values under `key`, a field somewhere inside `option`, must stay strings

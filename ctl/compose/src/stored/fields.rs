@@ -7,7 +7,6 @@
 
 use super::{Obstacle, VariableTracker};
 use crate::yaml::{Entry, Map, Node, Text, Value};
-use disco_spec::{SERVICE_OPTIONS, ScalarKind};
 
 /// Checks the variables in the `started` services and in the other sections of `top`. Records in
 /// `tracker` which of them `disco secret set` cannot change.
@@ -124,10 +123,7 @@ fn takes_secrets(path: &[&str]) -> bool {
         ["services", "environment" | "command" | "entrypoint", ..]
         | ["services", "healthcheck", "test"]
         | ["configs" | "secrets", _, "content"] => true,
-        ["services", "x-disco", name, ..] => SERVICE_OPTIONS.iter().any(|option| {
-            option.name == *name
-                && matches!(option.scalars, ScalarKind::TextOrSecret | ScalarKind::TypedOrSecret)
-        }),
+        ["services", "x-disco", option_path @ ..] => disco_spec::takes_secret(option_path),
         _ => false,
     }
 }
