@@ -172,12 +172,8 @@ pub async fn revoke(mut session: ClusterSession, name: String, yes: bool) -> Res
     let folder_key = own_key(&session)?;
     let admins = listed(&mut session.client, false, &what).await?.listed;
 
-    let now = now_ms();
     let target = admins.iter().find(|admin| admin.name == name);
-    let has_full_access = |admin: &&v1::Admin| matches!(admin.scope.as_str(), "" | "admin");
-    let last = target.filter(has_full_access).is_some()
-        && admins.iter().filter(has_full_access).filter(|admin| admin.expires_ms > now).count()
-            <= 1;
+    let last = is_last_administrator(&admins, &name, now_ms());
     let is_this_folder = target.is_some_and(|admin| folder_key.as_ref() == Some(&admin.key));
     let question = match (last, is_this_folder) {
         (true, _) => Some(format!(
@@ -222,7 +218,35 @@ pub async fn revoke(mut session: ClusterSession, name: String, yes: bool) -> Res
     )
 }
 
+/// Returns whether `name` has full access, and nobody else has it with an unexpired certificate.
+fn is_last_administrator(admins: &[v1::Admin], name: &str, now_ms: u64) -> bool {
+    let with_full_access =
+        || admins.iter().filter(|admin| matches!(admin.scope.as_str(), "" | "admin"));
+    with_full_access().any(|admin| admin.name == name)
+        && !with_full_access().any(|admin| admin.name != name && admin.expires_ms > now_ms)
+}
+
 /// This folder's public key; `None` with `--socket`, which uses no key.
 fn own_key(session: &ClusterSession) -> Result<Option<Vec<u8>>, Failure> {
     if session.context.socket.is_some() { Ok(None) } else { identity::own_key(&session.context) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_others_with_unexpired_full_access_keep_an_administrator_from_being_the_last() {
+        let admin = |name: &str, scope: &str, expires_ms| v1::Admin {
+            name: name.into(),
+            scope: scope.into(),
+            expires_ms,
+            ..Default::default()
+        };
+        let admins = [admin("new", "admin", 30), admin("old", "", 10), admin("ci", "deploy", 30)];
+        assert!(is_last_administrator(&admins, "new", 20));
+        assert!(!is_last_administrator(&admins, "new", 5));
+        assert!(!is_last_administrator(&admins, "old", 20));
+        assert!(!is_last_administrator(&admins, "ci", 40));
+    }
 }
