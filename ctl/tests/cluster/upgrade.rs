@@ -207,6 +207,9 @@ fn no_write_fails_during_an_upgrade_which_can_be_undone_until_it_is_finished() {
     project.ok(&["upgrade", "--back"]);
     all_run(&project, &older);
     all_renewed(&older);
+    let repeated = project.disco(&["upgrade", "--back"]);
+    let said = text(&repeated.stderr);
+    assert!(repeated.status.success() && said.contains("nothing was changed"), "{said}");
     project.ok(&["upgrade", &newer.to_string_lossy()]);
     all_run(&project, &newer);
     all_renewed(&newer);

@@ -272,7 +272,9 @@ fn report_omitted_nodes(
 /// Returns the final message of an upgrade that has changed the binary of `node_count` nodes.
 fn success_message(node_count: usize, args: &UpgradeArgs) -> String {
     match (node_count, args.back) {
-        (0, _) => "every node already has this binary".to_owned(),
+        // This is no error, because a script may repeat a rollback that has already succeeded.
+        (0, true) => "nothing was changed, because no node has a previous binary".to_owned(),
+        (0, false) => "every node already has this binary".to_owned(),
         (1, true) => "1 node runs the previous binary again".to_owned(),
         (1, false) => {
             "1 node runs the new binary; until the upgrade is finished, you can return with `disco \
