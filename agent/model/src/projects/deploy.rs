@@ -31,7 +31,7 @@ pub const APPLY_PREFIX: &str = "APPLY_";
 pub const PREVIEW_PREFIX: &str = "PREVIEW_";
 /// SIGWINCH, which tells the waiting task to poll. The tasks of earlier releases ignore it.
 pub const POLL_SIGNAL: u8 = 28;
-/// How much of the log of a failed commit the state keeps.
+/// How much of the end of a failed commit's log is shown to the user.
 pub const LOG_BYTES_KEPT: usize = 4096;
 
 pub fn service_of(project: &ProjectName) -> String {

@@ -284,7 +284,8 @@ pub struct DeployAttempt {
 pub struct DeployFailure {
     #[n(0)]
     pub reason: String,
-    /// The last lines of the attempt's output.
+    /// The last lines of the attempt's output. Only earlier releases stored them, because the
+    /// output may contain secrets.
     #[n(1)]
     pub log: String,
     /// The attempt was interrupted, so the commit may not be the cause.

@@ -91,8 +91,8 @@ async fn change(
     let listed = names.join(", ");
     let (noun, verb) = if names.len() == 1 { ("secret", "is") } else { ("secrets", "are") };
     let is_rollback = matches!(change, Change::SecretsRollback(_));
-    let done = if is_rollback { "rolled back" } else { "set" };
-    let to_failure = |error: CallError| error.failure(format!("cannot set {noun} `{listed}`"));
+    let (action, done) = if is_rollback { ("roll back", "rolled back") } else { ("set", "set") };
+    let to_failure = |error: CallError| error.failure(format!("cannot {action} {noun} `{listed}`"));
 
     let allow_stale = false;
     let before = session.client.status(allow_stale).await.map_err(to_failure)?;

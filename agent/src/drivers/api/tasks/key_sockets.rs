@@ -211,7 +211,7 @@ fn listen_or_log(
 ) -> Option<Async<UnixListener>> {
     let log_error = |error: &io::Error| {
         log::error!(
-            "cannot create {name}, so task {service}.{} cannot use the key-value store: {error}",
+            "cannot create the socket {name}, so task {service}.{} runs without it: {error}",
             task.0
         )
     };
