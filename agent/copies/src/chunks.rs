@@ -15,8 +15,9 @@ use fastcdc::v2020::{Normalization, get_gear_with_seed, select_masks};
 use ring::digest::{Context, SHA256};
 use std::{fs::File, io, ops::Range, os::unix::fs::FileExt};
 
-/// Average lengths of chunks. Databases need short chunks: if 1% of a database's pages change, and
-/// these pages are scattered, three quarters of all large chunks change.
+/// The three average chunk lengths that a file can get. Databases need short chunks: if 1% of a
+/// database's pages change, and these pages are scattered, three quarters of all large chunks
+/// change.
 const LARGE: usize = 1 << 20;
 const MEDIUM: usize = 256 << 10;
 const SMALL: usize = 64 << 10;
@@ -29,6 +30,8 @@ const SMALL_CHUNKS_MAX: usize = 200_000;
 const CHUNKS_PER_FILE_MAX: u64 = 100_000;
 
 pub(crate) struct Chunker {
+    /// The table of FastCDC's rolling hash, with one number for each byte value. It is derived from
+    /// the repository's secret, so each repository cuts at different positions.
     gear: [u64; 256],
     /// Holds one part of a chunk.
     buffer: Vec<u8>,

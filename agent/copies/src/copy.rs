@@ -31,8 +31,8 @@ use std::{
 /// The maximum number of passes that read the folders while the services run. The duration of the
 /// last such pass predicts the length of the pause.
 const PASSES_MAX: u32 = 3;
-/// Before files are cloned, dirty pages are flushed until that is this quick, but at most
-/// `FLUSHES_MAX` times.
+/// Before the services are paused to clone their files, dirty pages are flushed repeatedly: until a
+/// flush takes less than `QUICK_FLUSH`, but at most `FLUSHES_MAX` times.
 const QUICK_FLUSH: Duration = Duration::from_millis(50);
 const FLUSHES_MAX: u32 = 5;
 
@@ -76,8 +76,9 @@ pub fn copy(
     if let Some((_, parent)) = &parent {
         parent::import(&mut repository, &parent.tree, 0, &mut draft)?;
         repository.release_buffers();
-        // Inodes and timestamps of other folders, or from another clock, say nothing about these
-        // files.
+        // The old inodes and timestamps can show that a file is unchanged only if these are still
+        // the same folders (`origins`), and the previous backup is not dated in the future.
+        // Otherwise `changed_since` stays zero, so that every file is read.
         if parent.origins == origins && parent.time <= now() {
             changed_since = parent.time;
         }
@@ -189,7 +190,9 @@ struct Backup<'a> {
     /// The files that the last pass has found. Before the first pass, the files of the previous
     /// backup.
     draft: Draft<'a>,
-    /// Read from the clock for file times, so that it can be compared with those.
+    /// When the last pass with running services began. Before the first pass, the time of the
+    /// previous backup, or zero. It comes from the kernel's clock for file times, so that it can be
+    /// compared with the files' timestamps.
     last_pass_began_at: Time,
 }
 

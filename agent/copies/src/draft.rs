@@ -38,9 +38,11 @@ pub(crate) struct DraftEntry {
     /// The target of a symbolic link.
     pub target: Vec<u8>,
     pub attributes: Vec<Attribute>,
-    /// The average length of the chunks into which data that was held in the pause is to be cut.
+    /// The average length of the chunks into which the file is cut. It is recorded here because the
+    /// data that is saved while the services are paused is cut only afterwards.
     pub average_chunk_length: usize,
-    /// The file was cloned in the pause, and `pieces` is still its earlier content.
+    /// Whether a reflink copy of the file was made while the services were paused. If so, `pieces`
+    /// still describes the file's earlier content, and is compared with that copy later.
     pub is_cloned: bool,
     pub pieces: Vec<FilePiece>,
 }

@@ -68,7 +68,8 @@ pub enum Error {
     PauseTooShort {
         /// The maximum length of a pause.
         limit: Duration,
-        /// How long the work took, which went on after the services were resumed.
+        /// How long the pause would have had to be. To measure this, the backup finishes reading
+        /// the changes after it has resumed the services.
         needed: Duration,
     },
 }

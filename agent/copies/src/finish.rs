@@ -25,7 +25,8 @@ pub(crate) struct SnapshotFinisher<'r, 'p> {
     pub chunker: Chunker,
     pub held: HeldChanges<'p>,
     pub draft: Draft<'p>,
-    /// The chunk of zeros, once it is stored.
+    /// The id of the all-zero chunk that stands for holes in sparse files. `None` until the first
+    /// hole is found.
     pub zeros: Option<Id>,
     pub counts: FileCounts,
 }

@@ -7,8 +7,8 @@ use crate::{
 };
 use std::collections::BTreeSet;
 
-/// New entries stay in `fresh` until they are a sixteenth of `sorted`, within these bounds. Then
-/// they move to `sorted`.
+/// New ids collect in `Index::fresh` until there are a sixteenth as many as in `Index::sorted`, but
+/// at least `FRESH_MIN` and at most `FRESH_MAX`. Then they are merged into `sorted`.
 const FRESH_MIN: usize = 1024;
 const FRESH_MAX: usize = 16_384;
 
@@ -21,6 +21,7 @@ type IdPrefix = [u8; 16];
 #[derive(Clone, Copy)]
 pub(crate) struct Blob {
     prefix: IdPrefix,
+    /// The pack's position in `Index::packs`, or `u32::MAX` if this process wrote the blob.
     pack: u32,
     pub offset: u32,
     pub length: u32,
@@ -62,6 +63,7 @@ pub(crate) struct Index {
     packs: Vec<Id>,
     /// Sorted by `prefix`.
     sorted: Vec<Blob>,
+    /// The blobs that this process has recently added, and that are not in `sorted` yet.
     fresh: BTreeSet<IdPrefix>,
 }
 
@@ -84,7 +86,9 @@ impl Index {
 
     /// Sorts the loaded blobs by id for binary search, and removes duplicates.
     pub(crate) fn sort(&mut self) {
-        // If two index files list a pack, all its blobs keep the first of its two numbers.
+        // A pack that two index files list appears twice in `self.packs`. Sorting by pack as well
+        // makes `dedup` keep the first of the two for all its blobs, so that they count as one
+        // pack.
         self.sorted.sort_unstable_by_key(|blob| (u128::from_be_bytes(blob.prefix), blob.pack));
         self.sorted.dedup_by_key(|blob| blob.prefix);
     }

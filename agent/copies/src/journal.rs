@@ -19,8 +19,8 @@ const WHOLE_FILE: u32 = u32::MAX;
 /// In place of an offset, this value says that an attempt has uploaded the file.
 const UPLOADED: u32 = u32::MAX - 1;
 
-/// The first 12 bytes of the id of a repository file, followed by the offset of a verified
-/// chunk in that file.
+/// The first 12 bytes of the id of a repository file, followed by the offset of a verified chunk in
+/// that file, or by `WHOLE_FILE` or `UPLOADED`.
 type Entry = [u8; 16];
 
 /// A local file that lists the uploaded repository files, and the verified files and chunks.

@@ -111,11 +111,13 @@ pub struct CopySummary {
     pub bytes: u64,
     /// Bytes that this backup added to the repository.
     pub new_bytes: u64,
-    /// Number of device files that are not backed up, which is all except whiteouts.
+    /// Number of device files that were left out. The only device that is backed up is the
+    /// whiteout, with which overlayfs marks a deleted file.
     pub skipped_devices: u64,
     /// How long the services were paused.
     pub paused: Duration,
-    /// The file system can clone files, and no large file was read in the pause.
+    /// Whether the file system supports reflink copies, and each large file that had to be saved
+    /// during the pause was cloned instead of read.
     pub is_cloned: bool,
 }
 

@@ -49,8 +49,9 @@ pub(crate) struct Packs<'a> {
     compressor: Compressor<'static>,
     /// Holds one encrypted part of a blob.
     buffer: Vec<u8>,
-    /// The open packs. Chunks and trees go into separate packs, because restic reads them
-    /// differently. The third is an index or a snapshot, which is written like a pack's only blob.
+    /// The files that are being built. Chunks and trees go into separate packs, because restic
+    /// reads them differently. The third slot holds an index or snapshot file, which is written
+    /// like a pack with a single blob.
     open: [Option<Pack>; 3],
     /// Finished packs that are not in the repository yet. While the services are paused, packs stay
     /// here, because a slow upload would prolong the pause.
@@ -76,7 +77,8 @@ struct NewBlob {
     /// The position of the blob's pack in `Packs::open`.
     slot: usize,
     cipher: Cipher,
-    /// The digest and the length of the pack, with what is written of this blob.
+    /// The digest and the length (`end`) of the pack, including the part of this blob that has been
+    /// written so far.
     digest: digest::Context,
     end: u64,
     /// How much of `Packs::buffer` is still to be written.

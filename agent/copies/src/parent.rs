@@ -13,10 +13,11 @@ use crate::{
 use rustix::fs::{AtFlags, StatxFlags, statx};
 use std::sync::LazyLock;
 
-/// If the caller names no parent, it is the newest of at most this many snapshots. An older parent
-/// only means that more files are read.
+/// If the caller names no parent snapshot, at most this many snapshots are read, and the newest of
+/// them becomes the parent. Missing a newer one only means that more files are read.
 const CANDIDATES_MAX: usize = 32;
 
+/// The id of the all-zero chunk that stands for holes in sparse files.
 static ZEROS_ID: LazyLock<Id> = LazyLock::new(|| Id(sha256(&vec![0; ZERO_CHUNK_BYTES as usize])));
 
 /// Finds the previous snapshot of the same `paths`, on which a new backup can build. Returns `None`

@@ -52,8 +52,8 @@ impl<'a> Pause<'a> {
         Ok(Pause { switch: set_paused, began, limit, is_late: false })
     }
 
-    /// Resumes the services if the time is up. The pass continues anyway, to measure how long the
-    /// pause would have to be.
+    /// Resumes the services if the pause has exceeded its limit. The caller keeps reading the
+    /// changed files anyway, so that `end` can report how long the pause would have to be.
     pub(crate) fn tick(&mut self) {
         if !self.is_late && self.began.elapsed() > self.limit {
             self.is_late = true;
@@ -81,8 +81,9 @@ pub(crate) struct HeldChanges<'a> {
     /// A temporary file with the changed parts of the files that were not cloned.
     pub aside: File,
     aside_bytes: u64,
-    /// In the order of their entries in the draft. Each clone is closed as soon as it is read:
-    /// while it exists, the services' writes fragment the file, which slows down later cloning.
+    /// The reflink copies, in the order in which the backup has listed their files. Each clone is
+    /// closed as soon as it is read: while it exists, the services' writes fragment the file, which
+    /// slows down later cloning.
     pub clones: VecDeque<File>,
     clones_max: u64,
     cloned_bytes: u64,

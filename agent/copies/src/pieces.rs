@@ -28,8 +28,8 @@ pub(crate) enum FilePiece {
     Chunk { id: [u8; 32], length: u32, fingerprint: Option<[u8; 16]> },
     /// This many chunks of zeros.
     Zeros(u64),
-    /// Data that is not stored yet. In a draft, the offsets refer to the data that was set aside in
-    /// the pause.
+    /// A byte range that is not stored yet. The offsets refer to the file itself until the range is
+    /// copied to the temporary file `HeldChanges::aside`, and to that temporary file afterwards.
     Unread { from: u64, to: u64 },
 }
 

@@ -78,6 +78,7 @@ pub fn is_name(name: &str) -> bool {
     }
 }
 
+/// The name prefix of the temporary file that `put` writes before it renames the file.
 const UNFINISHED: &str = ".new-";
 const READ_BYTES: usize = 32 << 10;
 

@@ -20,9 +20,9 @@ use std::collections::BTreeMap;
 /// repository is unused.
 const WASTE_DIVISOR: u64 = 5;
 
-/// The tag of the snapshots that may be deleted before they expire (`ExpiredSnapshots::thinned`). A
-/// node reports the id of each new snapshot, so without this tag a wrong id could have any older
-/// backup deleted.
+/// The tag of the snapshots that may be deleted before they expire (`ExpiredSnapshots::thinned`).
+/// The ids of those snapshots come from the nodes' reports. If the tag were not required, a node
+/// that reports a wrong id could cause any older backup to be deleted.
 pub const THINNABLE_TAG: &str = "disco:thinnable";
 
 /// Selects the snapshots to delete: `up_to` and all older snapshots, unless they are `kept` or not
@@ -145,15 +145,16 @@ struct PrunePass<'p> {
     used: Vec<Option<BlobKind>>,
     /// How many index files list each pack.
     index_files_per_pack: BTreeMap<Id, usize>,
-    /// How many bytes may be written before the old ones are deleted.
+    /// How many bytes may be copied to new packs before the packs that they replace are deleted.
     budget: u64,
     result: PassResult,
 }
 
 #[derive(Default)]
 struct PassResult {
+    /// Bytes deleted minus bytes written.
     freed: i64,
-    /// The budget was too small for some packs.
+    /// Whether a pack that should be rewritten was left alone, because it exceeded the copy budget.
     needs_another_pass: bool,
 }
 

@@ -23,8 +23,8 @@ use std::{
 const BLOB_BYTES_MAX: u64 = 64 << 20;
 /// A longer blob is fetched in parts of this length.
 const PART_BYTES: u64 = 4 << 20;
-/// With more packs than this, they are listed one subfolder at a time, because the node that
-/// answers holds a list in memory.
+/// If there are more packs than this, they are listed one subfolder at a time, because the node
+/// that stores the repository builds each listing in memory.
 const LISTED_PACKS_MAX: usize = 20_000;
 /// The maximum size of an index or snapshot after decompression.
 const FILE_BYTES_MAX: u64 = 128 << 20;
@@ -341,7 +341,8 @@ impl<'a> Repository<'a> {
 
         let mut unpacker = Unpacker::new(key, buffers, blobs.iter().copied(), first.start());
         let mut push = |bytes: &[u8]| unpacker.push(bytes, sink);
-        // `read` also fetches the ranges that are not to be cached.
+        // Call `read` even if `uses_cache` is false. It then streams directly from the storage,
+        // unless the range happens to be cached.
         cache.read(*storage, pack, first.start()..last.end(), nearby, &mut push)?;
         unpacker.finish().map_err(|reason| damaged(&pack_name(&pack), reason))
     }

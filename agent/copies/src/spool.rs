@@ -9,6 +9,7 @@ use std::{fs::File, io, path::Path};
 /// backup more than ever.
 const BYTES_MIN: u64 = 32 << 20;
 
+/// The folder for a backup's temporary files, and how many bytes they may take there (`room`).
 #[derive(Clone, Copy)]
 pub(crate) struct Spool<'a> {
     folder: &'a Path,

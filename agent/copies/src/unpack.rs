@@ -89,6 +89,7 @@ struct OpenBlob {
     digest: Context,
     /// How many stored bytes are not decrypted yet.
     encrypted_left: usize,
+    /// How many bytes of unpacked content are still expected, according to the index.
     plain_left: u64,
 }
 

@@ -32,7 +32,8 @@ pub(crate) const DEPTH_MAX: usize = 256;
 /// and to each value.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
-/// The walk of one folder. In the first pass, the previous backup serves as the earlier pass.
+/// One pass over one of the folders to back up. It compares each file with what the earlier pass
+/// has found. In the first pass, the previous backup serves as the earlier pass.
 ///
 /// The services may be hostile. So all files are opened relative to their folder, and symbolic
 /// links are never followed. Otherwise a service could use a link to get any file of this machine

@@ -20,7 +20,7 @@ use std::{
 
 /// The shortest hole on common file systems, in bytes.
 pub(super) const BLOCK: u64 = 4096;
-/// How much of a file is written before the disk is set to work on it.
+/// Each time this much of a file has been written, the kernel is asked to start flushing it.
 const FLUSH_BYTES: u64 = 8 << 20;
 /// One request fetches about this much of a longer file, if its chunks are stored consecutively.
 const ROW_BYTES: u64 = 1 << 20;
@@ -158,9 +158,10 @@ fn locate(repository: &Repository<'_>, chunk: &Chunk) -> Result<(Id, Blob), Erro
 struct Writer<'a> {
     file: &'a File,
     offset: u64,
-    /// The file's size, or `None` if the range that is being written is a hole.
+    /// The file's size, if the range that is being written may contain old data, which must then be
+    /// compared with the new data. `None` if the range is a hole.
     old_size: Option<u64>,
-    /// All parts so far have only zeros.
+    /// Whether all bytes that have arrived so far are zeros.
     is_zero: bool,
     result: io::Result<()>,
 }

@@ -20,7 +20,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Returns an upper bound for the disk space that the missing (unmarked) parts of an entry need.
+/// Returns an upper bound for the disk space that restoring `entry` needs, not counting the parts
+/// that an earlier restore has already written.
 pub(super) fn missing_bytes_max(entry: &Entry) -> u64 {
     let folder = if entry.node.kind == NodeKind::Dir && !entry.is_there { BLOCK } else { 0 };
     folder + missing_spans(entry).map(|(_, _, span)| span).sum::<u64>()
@@ -152,7 +153,11 @@ fn spans(entry: &Entry, is_there: bool) -> impl Iterator<Item = (u64, &Id, u64)>
     })
 }
 
-/// Estimates the least disk space that a chunk with this span takes, from its compressed length.
+/// Estimates the least disk space that a restored chunk takes. `span` is the most that it can take.
+///
+/// Blocks of zeros become holes and compress to almost nothing, so the estimate is the compressed
+/// length. A chunk that is stored uncompressed, or spans at most one block, is assumed to have no
+/// holes. Returns 0 for a chunk that is not in the index.
 fn estimated_minimum(repository: &Repository<'_>, id: &Id, span: u64) -> u64 {
     match stored(repository, id) {
         Ok(blob) if blob.uncompressed_length == 0 || span <= BLOCK => span,

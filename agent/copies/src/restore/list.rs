@@ -18,12 +18,13 @@ use std::{
     path::Path,
 };
 
-/// The file names of a list: while the list is written, while the folder is being changed, and when
-/// the folder matches the list.
+/// A list is renamed as the restore proceeds. It is `DRAFT` while it is being written, `WANTED`
+/// while the target folder is being changed, and `REACHED` once the folder matches it.
 const DRAFT: &str = "draft";
 const WANTED: &str = "wanted";
 const REACHED: &str = "reached";
-/// Change the number together with [`Entry`]. A list with another heading is ignored.
+/// The start of a list's first line, which the snapshot's id follows. Increase the number when the
+/// format of `Entry` changes: a list with another heading is ignored.
 const HEADING: &str = "list 1 of ";
 /// A longer line is parsed while it is read, which is slower.
 const LINE_BYTES: u64 = 32 << 10;
@@ -184,7 +185,8 @@ impl List {
 pub(super) struct Reader {
     lines: BufReader<zstd::Decoder<'static, BufReader<File>>>,
     snapshot: String,
-    /// All entries count as marked.
+    /// Whether the restore that wrote this list has finished. If so, each entry is read as present
+    /// on the disk, whatever the list says.
     has_restore_finished: bool,
     next: Option<Entry>,
 }

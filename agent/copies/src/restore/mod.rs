@@ -199,8 +199,9 @@ pub fn restore(
 pub enum SnapshotOwner {
     /// The snapshot has the ids that containers see.
     OfContainer(u32),
-    /// The snapshot has the ids of its machine, because restic or an older release (up to log
-    /// format 9) has made it. They differ from the containers' ids only on a node without root.
+    /// The snapshot has the user ids of the host, because it was made by restic or by an older
+    /// release (up to log format 9). They differ from the ids that containers see only on a
+    /// rootless node.
     OfMachine(u32),
 }
 
