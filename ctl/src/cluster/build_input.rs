@@ -30,32 +30,35 @@ use std::{
 
 /// The folder in which the node keeps the `small_files`, in memory.
 const GIVEN: &str = "/run/build";
-/// A shell command that fails in a builder image that is too old to build base images. Its
-/// `disco-build` would skip them, and look for their names in a registry.
+/// A shell command that fails if the builder image is too old to build base images. The
+/// `disco-build` script of such an image would skip them, and look for their names in a registry.
 const NEEDS_BASES: &str = "[ -e /run/build/id ] || { echo 'the builder image is too old for FROM \
     with the image of another service: run `disco image rm disco-builder`' >&2; exit 1; }\n";
+/// The size limit for each Dockerfile, secret file and SSH key, and for a list of deleted paths.
 const GIVEN_BYTES_MAX: u64 = 1 << 20;
 
 pub struct BuildInput {
     small_files: Vec<u8>,
     folders: Vec<Folder>,
-    /// See `BuildRecipe::narrowed`.
+    /// Whether the main context is limited to the files that the Dockerfile copies.
     is_context_filtered: bool,
-    /// See `BuildOrder::secrets`.
+    /// The names of the project's secrets that the build reads from the cluster. The build finds
+    /// each at the `secret_path` for its index in this list.
     pub secrets: Vec<String>,
 }
 
-/// A context. The node keeps it, so that the next build sends only what differs.
+/// A local build context. The node caches it, so that the next build sends only the changes.
 struct Folder {
-    /// See `Sources::key`.
+    /// Identifies the context in this machine's cache of file listings; see `Sources::key`.
     key: PathBuf,
-    /// The key of the listing that the node has got last.
+    /// The key under which that cache stores the listing that was last sent to the node.
     sent_key: PathBuf,
-    /// What the node calls the folder, and this version of it.
+    /// The name of the folder in the node's cache, and the random id of this upload.
     name: String,
     version: String,
     listing: Arc<Listing>,
-    /// The version from which `difference` leads here. `None`: an empty folder.
+    /// The id of the previous upload, which `difference` is relative to. `None` if all files are
+    /// sent.
     base: Option<String>,
     difference: Difference,
 }
@@ -338,7 +341,7 @@ impl Folder {
     }
 }
 
-/// The words for a shell, each after a space.
+/// Quotes each word for a shell, and joins them with a space before each.
 fn quoted(words: impl Iterator<Item = String>) -> String {
     words.map(|word| format!(" {}", shell::quoted(&word))).collect()
 }

@@ -62,7 +62,9 @@ pub async fn choose<'a>(
     }
 }
 
-/// Whether the user wants a node to build this image. `None`: the user has not chosen.
+/// Returns `Some(true)` if the user wants a node to build this image, `Some(false)` for this
+/// machine, and `None` without a choice. `DISCO_BUILD_ON` overrides the build's own option. If
+/// neither is set, a build that uses the cluster's secrets needs a node.
 ///
 /// # Errors
 /// `DISCO_BUILD_ON` has an unknown value.
@@ -77,7 +79,8 @@ pub fn is_wanted_on_node(recipe: &BuildRecipe) -> Result<Option<bool>, Failure> 
     }
 }
 
-/// Whether builds run in the image that `disco` pushes.
+/// Whether builds on nodes run in Disco's own builder image, and not in one that the user has
+/// configured.
 pub fn has_usual_builder(planned: &PlannedBuilds) -> bool {
     planned.options.as_ref().is_none_or(|options| options.image == BUILDER)
 }

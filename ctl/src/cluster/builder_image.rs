@@ -24,7 +24,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The file in `.disco` that says which archives this folder has pushed last.
+/// The file in `.disco` with the size and ctime of the archives that this folder last pushed.
 const PUSHED: &str = "builder";
 
 /// Finds the archives of the builder image on this machine. Returns the path for each of the nodes'
@@ -161,8 +161,9 @@ pub async fn provide(
     Ok(true)
 }
 
-/// Returns the size and the ctime of an archive, which is too large to be read at each apply. Its
-/// mtime would not do: some package managers give every file the same.
+/// Returns the size and ctime (in nanoseconds) of an archive, to detect changes without hashing a
+/// large file at each apply. The mtime would not do, because some package managers give every file
+/// the same mtime.
 fn size_and_ctime(path: &Path) -> Option<(u64, i64)> {
     let metadata = path.metadata().ok()?;
     Some((

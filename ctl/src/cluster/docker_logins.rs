@@ -68,7 +68,7 @@ fn ask_helper(helper: &str, server: &str) -> Option<String> {
         .ok()?;
     let _ = child.stdin.take().map(|mut input| input.write_all(server.as_bytes()));
     let answer: Value = serde_json::from_slice(&child.wait_with_output().ok()?.stdout).ok()?;
-    // An identity token is no password.
+    // The user name `<token>` marks an identity token, which cannot be used as a password.
     Some(format!(
         "{}:{}",
         answer["Username"].as_str().filter(|user| *user != "<token>")?,

@@ -13,7 +13,8 @@ use crate::{
 use proto::{states::NodeState, v1};
 use std::time::{Duration, Instant};
 
-/// The time limit if no other node has room. A person has to free some, or to add a node.
+/// How long to wait without progress if a replacement task cannot be placed. It is short, because
+/// the user must usually free resources or add a node first.
 const UNPLACED_MAX: Duration = Duration::from_secs(5);
 
 /// Waits until a drained node has no tasks left; the cluster replaces them on other nodes. Before

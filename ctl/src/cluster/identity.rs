@@ -22,6 +22,8 @@ use proto::v1;
 /// This is below the cluster's limit of 64 bytes for a name, because some characters take more than
 /// one byte.
 const NAME_CHARS_MAX: usize = 48;
+/// The minimum age at which a certificate that is not on the cluster's list of administrators is
+/// renewed; see `is_unlisted`.
 const UNLISTED_AGAIN_MS: u64 = 3_600_000;
 
 pub const CANNOT_ISSUE: &str = "cannot get an administrator's certificate";

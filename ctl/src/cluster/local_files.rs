@@ -36,8 +36,8 @@ use std::{
 
 /// If it is set, nodes on this machine get copies too, like those of a server.
 const UPLOAD_VARIABLE: &str = "DISCO_UPLOAD";
-/// The endings of files that people mount. Any other missing path is taken for a folder, like
-/// `conf.d` or `example.org`.
+/// The extensions of commonly mounted files. `is_named_like_a_file` uses them to guess whether a
+/// missing path is a file, or a folder like `conf.d` or `example.org`.
 const ENDINGS: &str = "alloy bak bash cer cfg cnf conf config crt css csv db der env gif gz hcl \
                        htaccess htm html htpasswd ico ini jar jks jpg js json jsonc key keystore \
                        log lua md mjs ovpn p12 pem pfx php pid png properties pub py rb rules \
@@ -46,9 +46,9 @@ const ENDINGS: &str = "alloy bak bash cer cfg cnf conf config crt css csv db der
 
 #[derive(Default)]
 pub struct LocalFiles {
-    /// Each with its path in cluster.js.
+    /// The packed files and folders, each with its path as cluster.js writes it.
     packed: Vec<(String, Arc<PackedFiles>)>,
-    /// The paths that this local run mounts, and may write to.
+    /// The project paths that the containers of a local run (`disco --local up`) mount writable.
     lent: Vec<String>,
 }
 
@@ -114,6 +114,7 @@ impl LocalFiles {
                     unsent.push(PlannedChange::FilesUnsent { path: path.clone(), files });
                 }
             }
+            // True if the entry just added is for this path, so that a local run has written to it.
             let is_unsent = matches!(unsent.last(), Some(PlannedChange::FilesUnsent { path: it, .. }) if *it == path);
             let declared_in = modules.mounts.get(&path).map(String::as_str);
             let Some(packed) =
@@ -188,7 +189,7 @@ impl LocalFiles {
     }
 }
 
-/// The paths of `--send-files`.
+/// Returns the paths that the user has passed with `--send-files`, in the form `./data`.
 pub fn sent_paths(context: &Context) -> Vec<String> {
     context.call.flags.sent_files.iter().map(|typed| as_mounted(typed)).collect()
 }

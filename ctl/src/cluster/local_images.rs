@@ -47,17 +47,18 @@ use std::{
     process::Stdio,
 };
 
+/// The name of that file in `.disco`.
 const SENT: &str = "images";
 
 /// The record of a sent image: its source and its digest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Sent {
-    /// The SHA-256 of the file, or the id that the builder gave to the image. Empty: nodes have
-    /// built it.
+    /// The SHA-256 of the archive, or the ids that the local builder gave to the image, one for
+    /// each architecture. Empty if nodes have built the image.
     source: String,
     /// The digest in the cluster.
     digest: String,
-    /// See [`BuildRecipe::fingerprint`].
+    /// The hash of the build's inputs; see `BuildRecipe::fingerprint`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     fingerprint: Option<String>,
     /// The fingerprint without the paths that the image's services mount. `None` if they mount
@@ -68,7 +69,8 @@ struct Sent {
     /// [`BuildRecipe::narrowed`].
     #[serde(default)]
     is_narrow: bool,
-    /// See [`Builder::can_export_oci_layout`].
+    /// Whether Docker has exported the build as an OCI layout. The next build then assumes that it
+    /// still can, which saves a slow `docker info`.
     #[serde(default)]
     is_from_layout: bool,
     /// The local images that the build has used. `None` for an archive, for a build on a node, and
@@ -130,7 +132,8 @@ impl Sent {
     fn is_reused_for(&self, recipe: &BuildRecipe) -> bool {
         let has_same_site = build_site::is_wanted_on_node(recipe)
             .is_ok_and(|requested| requested.is_none_or(|on_node| on_node == self.is_from_node()));
-        // A node's builder would only answer `up --pull always` from its cache.
+        // `up --pull always` forces only a local build. On a node, the builder would just answer
+        // from its cache.
         let pulls = recipe.draft.scope.pull_policies.get(ALL_IMAGES) == Some(&PullPolicy::Always);
         let is_forced = recipe.draft.forces_build(recipe.name) || pulls && !self.is_from_node();
 
@@ -138,6 +141,7 @@ impl Sent {
     }
 }
 
+/// Where a command may build images.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum BuildPolicy {
     Never,
@@ -146,9 +150,12 @@ pub enum BuildPolicy {
     Anywhere,
 }
 
+/// The result of sending or comparing a project's local images.
 #[derive(Default)]
 pub struct Outcome {
+    /// Whether the cluster has received a new image.
     pub is_any_new: bool,
+    /// Whether a build on a node still needs the user's consent.
     pub awaits_build: bool,
     /// The lines of a plan for the images that were only compared.
     pub changes: Vec<v1::PlannedChange>,
@@ -495,11 +502,13 @@ pub async fn save(
     Ok(())
 }
 
-/// `None`: no node can build yet.
+/// Decodes what the plan says about builds on nodes. Returns `None` if the cluster does not support
+/// them yet.
 fn node_builds(plan: &v1::PlanReply) -> Option<PlannedBuilds> {
     codec::decode(&plan.node_builds).ok()
 }
 
+/// Returns the notice that an image is built on a node, with the risk that this involves.
 fn built_on_node(recipe: &BuildRecipe) -> String {
     plain(&format!(
         "the image {} is built in the cluster, for {}: {BUILD_RISK}",

@@ -35,7 +35,7 @@ pub fn warn_of_postponed(out: Out, status: &v1::Status, is_relevant: impl Fn(&st
     }
 }
 
-/// Why a mirrored volume of this service takes no writes.
+/// If a mirrored volume of `service` is waiting and accepts no writes, returns the reason.
 pub fn why_waiting(status: &v1::Status, service: &str) -> Option<String> {
     let waits = |volume: &&v1::Volume| {
         is_in(volume, MirrorState::Waiting) && volume.used_by.iter().any(|user| user == service)

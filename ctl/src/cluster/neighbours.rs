@@ -19,7 +19,7 @@ use disco_model::{
 };
 use proto::{states::NodeState, v1, wire::to_proto};
 
-/// How many nodes are asked at the same time. One manager passes all of these requests on.
+/// How many nodes are asked at the same time. All these requests go through one manager.
 const CONCURRENT_QUERIES_MAX: usize = 8;
 
 /// Sends each ready node its query from `query_for`, unless the query is empty, and returns the

@@ -36,22 +36,25 @@ use tonic::{Code, Status, Streaming};
 /// Bytes of the input in one message, and how many messages may be queued.
 const PIECE: usize = 16 * 1024;
 const AHEAD: usize = 8;
-/// The pauses before further tries, in seconds. Together they outlast an election, and the loss of
-/// a node.
+/// The pauses before each retry of an interrupted build, in seconds. Together they outlast an
+/// election, and the loss of a node.
 const PAUSES: [u64; 4] = [1, 2, 5, 10];
 /// How often to say how much of a large folder is sent.
 const TELL_EVERY: Duration = Duration::from_secs(5);
 
-/// With this line of its log, `disco-build` says that it has the folders and keeps them.
+/// The log line by which `disco-build`, the script in the builder image, confirms that it has
+/// received and cached the build contexts.
 const KEPT: &str = "\u{1e}kept";
-/// With this one, it says that steps of a base image may read any file of the context.
+/// The log line by which `disco-build` asks for the whole context, because the steps of a base
+/// image may read any file in it.
 const NEEDS_ALL: &str = "\u{1e}all";
 const OLD_BUILDER: &str = "warning: the cluster's builder image is of an earlier release, which \
     uses no user namespace and differs more from Docker; to replace it, run `disco image rm \
     disco-builder`: an administrator's next build then sends the builder image that is installed \
     beside `disco`";
 
-/// What the log of one attempt has told.
+/// What the builder's log has reported during one attempt: its last ordinary line, and whether the
+/// markers `KEPT` and `NEEDS_ALL` have occurred.
 #[derive(Default)]
 struct Log {
     last_line: Option<String>,
@@ -242,6 +245,8 @@ fn show(out: Out, text: &[u8]) -> Log {
     log
 }
 
+/// A writer that sends a build's input to the node in pieces, and now and then prints how much it
+/// has sent.
 struct Upload {
     pieces: Sender<Vec<u8>>,
     out: Out,

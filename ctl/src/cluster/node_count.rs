@@ -89,6 +89,7 @@ pub async fn until_ready(
             last_line = line;
             last_change = Instant::now();
         }
+        // A new problem restarts the timeout. It is printed only while nodes are still awaited.
         for problem in status.problems.iter().filter(|p| !problems.contains(p)) {
             last_change = Instant::now();
             if progress.all_ready(nodes) {
@@ -188,6 +189,7 @@ impl Progress {
         self.ready + self.stopped_on_purpose >= nodes && self.leaving(nodes) == 0
     }
 
+    /// Returns the number of surplus instances that still exist, given a target of `nodes` nodes.
     fn leaving(&self, nodes: u32) -> u32 {
         self.machines.saturating_sub(nodes).max(self.ending)
     }

@@ -21,12 +21,13 @@ pub const STILL_MAX: Duration = Duration::from_secs(120);
 /// answers. The stream alone cannot show this: a node that hangs or has lost the leader sends
 /// nothing, just like a node with no changes to report.
 const SILENT_MAX: Duration = Duration::from_secs(3);
-/// The same while a backup is stored, because its progress is no change that a node would send.
+/// Replaces `SILENT_MAX` while a backup is running, because nodes do not stream its progress.
 const SILENT_MAX_COPYING: Duration = Duration::from_millis(750);
 /// The time limit for opening a stream. A node refuses a new stream if it already serves its
 /// maximum number of streams. In that case, `disco` polls the status at about this interval.
 const OPEN_MAX: Duration = Duration::from_secs(1);
-/// A small server may be too busy to answer while its services start or stop.
+/// How long to keep retrying a read that no node answers. A small server may be too busy to answer
+/// while its services start or stop.
 const UNANSWERED_MAX: Duration = Duration::from_secs(45);
 
 #[derive(Default)]

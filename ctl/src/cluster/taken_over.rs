@@ -43,7 +43,7 @@ pub struct TakenOver {
     pub at_ms: u64,
     /// When the last volume was copied from Docker, by the cluster's clock.
     pub filled_ms: u64,
-    /// Where the node has each bind mount, by its [`portable`] source.
+    /// Maps each bind mount's source, with `~` for the home folder, to its path on the node.
     pub folders: BTreeMap<String, String>,
     /// Whether the `folders` that are mounted writable as `./` paths get backups, as volumes do.
     /// This is false for a local node, and in the records of release 5608299a.
@@ -65,7 +65,7 @@ pub struct TakenService {
     /// The tag that the Compose file named at the move. The service runs `image` for as long as the
     /// file names this tag. `None` if the service is built, or the tag was pulled or pushed since.
     pub stands_for: Option<String>,
-    /// Further entries of `volumes`.
+    /// Mounts to add to the service's `volumes`, each as `SOURCE:TARGET`.
     pub mounts: Vec<String>,
     pub ports: Option<TakenPorts>,
 }
@@ -98,10 +98,11 @@ pub struct FormerContainer {
     pub id: String,
     /// The restart policy, in the form of Docker's `--restart`.
     pub restart: String,
-    /// It starts when Docker gets the stack back.
+    /// Whether to start the container when the stack moves back to Docker.
     pub runs: bool,
     pub started_at: String,
-    /// Docker's `Ports`, which it forgets at a stop.
+    /// The container's `Ports` as Docker reported them. Docker forgets them when it stops the
+    /// container.
     pub ports: Value,
     /// Set by a move back to Docker, if the container did not exist at the first move, or was
     /// stopped then and is to start now.
@@ -350,6 +351,7 @@ pub async fn release_images(
 }
 
 impl TakenOver {
+    /// Sets the migration's `phase`, and stores this record in the cluster.
     pub async fn write(
         &mut self,
         client: &mut Client,
@@ -384,11 +386,13 @@ impl TakenOver {
         }
     }
 
+    /// Whether this cluster, and not Docker, has the stack's newest data.
     pub fn has_data(&self) -> bool {
         self.phase.is_at_disco()
     }
 
-    /// Makes the folders in these paths ordinary uploads. Returns whether it has had one.
+    /// Removes the recorded folders that are at or below one of `paths`, so that they are uploaded
+    /// like any other mount. Returns whether any was removed.
     fn forget_folders_in(&mut self, paths: &[String]) -> bool {
         let before = self.folders.len();
         self.folders.retain(|source, _| !paths.iter().any(|path| contains(path, source)));
@@ -610,7 +614,8 @@ pub fn tag_of<'a>(stack: &'a Stack, service: &str) -> Option<&'a str> {
     options.get("image").and_then(Value::as_str).or_else(|| published?.name.as_deref())
 }
 
-/// The field `ports` in the file. `service`: the name in the project.
+/// Returns a service's `ports` as written in the Compose file. `service` is its name in the Disco
+/// project.
 pub fn written_ports<'a>(stack: &'a Stack, service: &str) -> &'a [Value] {
     let mut services = stack.document["services"].as_object().into_iter().flatten();
     let found = services.find(|(name, _)| full_name(&stack.name, name) == service);

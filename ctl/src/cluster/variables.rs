@@ -59,6 +59,7 @@ pub async fn modules(
             return Err(error.failure("cannot plan").into_no());
         }
     };
+    // Nothing is deployed yet. An old release that stores no variables does not count as new.
     let is_new = stored.as_ref().is_some_and(|stored| !stored.has_version);
     let cluster = stored.unwrap_or_default();
     let manifest = Manifest::of(&cluster).unwrap_or(Manifest {
@@ -148,7 +149,8 @@ pub fn remember(
     Ok(())
 }
 
-/// `None`: the command has no folder that lasts.
+/// Returns the name of the file in `.disco` that records which variables this folder has set.
+/// `None` with `--socket` or in a deploy from git, where no folder outlasts the command.
 fn memory_file(context: &Context, project: &ProjectName) -> Option<String> {
     (context.socket.is_none() && !is_commit()).then(|| format!("variables.{}", project.name()))
 }

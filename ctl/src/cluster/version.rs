@@ -64,20 +64,22 @@ pub async fn repeated(
     has_same_sources.then_some(deployed_log_index)
 }
 
-/// The newest version that a folder has applied, fetched, or replaced by a rollback. The time tells
-/// versions apart whose project was removed and has begun to count again.
+/// The newest version that a folder has applied, fetched, or replaced by a rollback. The time is
+/// needed too, because version numbers start again if a project is removed and created anew.
 #[derive(Serialize, Deserialize)]
 struct Seen {
     number: u32,
     applied_ms: u64,
 }
 
-/// `None`: the command has no folder that lasts.
+/// Returns the name of the file in `.disco` that holds `Seen`. `None` with `--socket` or in a
+/// deploy from git, where no folder outlasts the command.
 fn seen_file(context: &Context, project: &ProjectName) -> Option<String> {
     (context.socket.is_none() && !is_commit()).then(|| format!("seen.{}", project.name()))
 }
 
-/// Oldest first. Empty if the cluster runs a release that has no history, or does not answer.
+/// Returns the project's versions, oldest first. Empty if the cluster's release keeps no history,
+/// or if it does not answer.
 async fn versions(client: &mut Client, project: &ProjectName) -> Vec<v1::Version> {
     match client.look_up(false, project, Query::History(v1::HistoryQuery {})).await {
         Ok(read_reply::Result::History(history)) => history.versions,

@@ -18,6 +18,8 @@ use proto::{
     v1::{self, read_reply, read_request},
 };
 
+/// Reads the cluster's list of logins. With `stale`, a manager may answer from its own copy of the
+/// state. `what` is the first line of the error if the read fails.
 pub async fn listed(client: &mut Client, stale: bool, what: &str) -> Result<v1::Admins, Failure> {
     match client.read(stale, read_request::Query::Admins(v1::AdminList {})).await.context(what)? {
         read_reply::Result::Admins(admins) => Ok(admins),

@@ -157,8 +157,8 @@ impl Access {
             certificate_pem: self.certificate.clone(),
             key_pem: self.key.clone(),
             managers: self.managers.iter().filter_map(|id| id.parse().ok()).collect(),
-            // Earlier releases refuse a line with more fields. The folder finds this out with its
-            // first status.
+            // The line has no field for this flag, because earlier releases refuse unknown fields.
+            // The folder learns from the cluster later whether its upgrade has finished.
             is_upgraded: false,
         }
     }

@@ -98,7 +98,8 @@ fn digest_in_name(entry: &Entry) -> Option<Digest> {
     format!("sha256:{hex}").parse().ok()
 }
 
-/// Creates an unlinked temporary file. Returns `None` on failure or low disk space.
+/// Creates an unlinked temporary file for `bytes` of data. Returns `None` on failure, or if the
+/// data would take more than half of the free disk space.
 pub(super) fn temporary_file(bytes: u64) -> Option<File> {
     let folder = env::temp_dir();
     if disco_os::syscall::free_bytes(&folder).ok()? / 2 < bytes {

@@ -39,7 +39,8 @@ const PIECE: usize = 64 * 1024;
 const AHEAD: usize = 4;
 /// How often to update the progress display.
 const SHOW_EVERY: Duration = Duration::from_millis(200);
-/// While layers are left out, the node gets an empty piece this often, or it would give up.
+/// How often to send an empty piece while reading the archive. Skipping a large layer sends no data
+/// for a long time, and the node would otherwise give up on the upload.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
 
 /// A file or a pipe with an image.
@@ -50,6 +51,7 @@ pub struct Archive {
     first_bytes: Vec<u8>,
     /// The length of the archive. `None`: it comes from a pipe.
     bytes: Option<u64>,
+    /// Set if the push adds one architecture to a multi-architecture image; see `added_to_image`.
     adds_to_image: Option<String>,
     /// The digest and size of `file`, if [`Archive::resumable`] has prepared it.
     resumable: Option<v1::FileInfo>,
@@ -83,7 +85,7 @@ impl Archive {
     /// Opens an archive. A folder with an OCI layout is packed while it is read.
     ///
     /// # Errors
-    /// As open(2), or the folder is no layout.
+    /// The file cannot be opened, or the folder is not an OCI layout.
     pub fn file(path: &Path) -> io::Result<File> {
         if !path.is_dir() {
             return File::open(path);
@@ -91,7 +93,7 @@ impl Archive {
         let folder = path.to_owned();
         let names = tar::layout_files(path)?;
         let (from, mut to) = io::pipe()?;
-        // After an error, the node finds that the archive is not complete.
+        // A write error is not reported here. It cuts the archive short, so the node rejects it.
         std::thread::spawn(move || tar::write_files(&folder, &names, &mut to));
         Ok(OwnedFd::from(from).into())
     }
@@ -388,6 +390,7 @@ impl Read for Source<'_> {
     }
 }
 
+/// A writer that sends its data to the node's push request, in messages of at most `PIECE` bytes.
 struct Pieces<'a>(&'a Sender<Vec<u8>>);
 
 impl Write for Pieces<'_> {

@@ -12,7 +12,7 @@ impl BuildRecipe<'_> {
     ///
     /// # Errors
     /// A path leads to a cluster's private keys. Or the build uses an outside file or variable that
-    /// is not mentioned in the project's modules, its scripts and Compose files.
+    /// is not mentioned in any of the project's modules (its scripts and Compose files).
     pub fn check(&self) -> Result<Vec<String>, Failure> {
         // This call fails if a path leads to a cluster's keys.
         let outside_uses = self.outside_uses()?;

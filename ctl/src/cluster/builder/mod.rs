@@ -43,10 +43,10 @@ impl Builder {
             .any(|folder| PROGRAMS.iter().any(|name| folder.join(name).is_file()))
     }
 
-    /// The first of the builders that works on this machine.
+    /// Returns the first of Docker, Podman and Buildah that works on this machine.
     ///
     /// # Errors
-    /// None does.
+    /// None of them is installed and working.
     pub async fn find() -> Result<Builder, Failure> {
         let mut failure =
             Failure::negative("none of docker, podman and buildah works on this machine");
@@ -100,10 +100,11 @@ impl Builder {
 pub struct BuiltImage {
     builder: Builder,
     pub id: String,
-    /// A name of its own, which lasts as long as this value. With the containerd image store,
-    /// Docker does not know the id that it has given.
+    /// A temporary tag for `docker save`, removed when this value is dropped. With the containerd
+    /// image store, Docker cannot find the image by the id that the build has reported.
     tag: Option<String>,
-    /// An OCI layout, without the layers that the cluster has. It lasts as long as this value.
+    /// The folder to which the image was exported as an OCI layout, without the layers that the
+    /// cluster has. It is deleted when this value is dropped.
     pub layout: Option<PathBuf>,
 }
 
@@ -141,14 +142,15 @@ pub struct BuildRecipe<'a> {
     pub draft: &'a Draft,
     pub listings: &'a Listings,
     pub flags: BuildFlags,
-    /// The processors that may run it, as Rust names them; at least one. An empty name: an earlier
-    /// release does not say.
+    /// The CPU architectures to build for, as Rust names them (`x86_64`); at least one. A name is
+    /// empty if the cluster runs an earlier release that does not report its architecture.
     pub architectures: Vec<String>,
     /// The builds of other services that this one needs, in the order in which to run them.
     pub bases: Vec<BuildRecipe<'a>>,
-    /// The name by which other builds find this one.
+    /// For a base image, the tag by which other Dockerfiles refer to it. Otherwise `None`.
     pub tag: Option<String>,
-    /// Patterns for the part of the context that counts. Empty: all of it.
+    /// Limits the main context to the files that match these patterns; see `narrowed`. Empty means
+    /// the whole context.
     pub context_patterns: Vec<String>,
 }
 
@@ -314,8 +316,9 @@ impl<'a> BuildRecipe<'a> {
         })
     }
 
-    /// A digest of the files and variables that go into the image. `None`: only a build can tell
-    /// whether the image changes. [`used_images`] compares the images that the build uses.
+    /// Hashes the files and variables that go into the image. Returns `None` if only a build can
+    /// tell whether the image changes. The images that the build uses, as in `FROM`, are compared
+    /// separately, in `used_images`.
     ///
     /// # Errors
     /// A file is missing or cannot be read.
@@ -604,8 +607,10 @@ impl<'a> BuildRecipe<'a> {
             && self.build.contexts.is_empty())
     }
 
+    /// Returns the value of a variable that a build argument or a build secret refers to.
+    ///
     /// # Errors
-    /// It is not set.
+    /// Neither the project's modules nor this process's environment set the variable.
     pub fn value_of(&self, variable: &str) -> Result<String, Failure> {
         self.variable(variable).ok_or_else(|| {
             self.build_failure().because(format!("the variable {variable} is not set"))

@@ -32,8 +32,9 @@ pub struct UsedImages {
 }
 
 impl UsedImages {
-    /// Takes over the new ids of the base images that another build has built too. `before` and
-    /// `after` are the images at the start and the end of that other build.
+    /// Updates this record with the new ids of shared base images that another build has just
+    /// rebuilt. `before` and `after` are the images that the other build used, at its start and
+    /// end.
     ///
     /// Each build first builds its bases, and without a cache gives them new ids. If that counted
     /// as a change, two images with a common base would cause each other's rebuild for ever.

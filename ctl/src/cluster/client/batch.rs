@@ -4,8 +4,11 @@ use super::{CallError, Client, projects::explained};
 use proto::v1::{self, write_request::Op};
 
 impl Client {
-    /// The cluster applies all of these writes in order, or none. `WriteBatch` in disco.proto says
-    /// which writes it takes.
+    /// Sends the writes as one batch, of which the cluster applies all, in order, or none.
+    /// `WriteBatch` in disco.proto lists the writes that a batch may contain.
+    ///
+    /// If the cluster's release is too old for batches, sends the writes one at a time instead. A
+    /// failure can then leave the earlier ones applied.
     pub async fn write_all(&mut self, ops: Vec<Op>) -> Result<v1::WriteReply, CallError> {
         if ops.len() > 1 {
             match self.write(Op::Batch(batch(&ops))).await.map_err(explained) {
@@ -16,8 +19,9 @@ impl Client {
         self.write_each(ops).await
     }
 
-    /// Fails if the cluster would refuse one of these writes, and changes nothing. It is for a
-    /// command that must wait between them. An earlier release cannot tell.
+    /// Checks with a dry run that the cluster would accept all of these writes. This is for
+    /// commands that must wait between their writes, and so cannot send them as a batch. Always
+    /// succeeds if the cluster's release is too old for dry runs.
     pub async fn check_all(&mut self, ops: &[Op]) -> Result<(), CallError> {
         match self.write(Op::DryRun(batch(ops))).await.map_err(explained) {
             Err(CallError::Refused { coded, .. }) if coded.code == "too_old" => Ok(()),
@@ -34,7 +38,9 @@ impl Client {
     /// Sends the writes one at a time. Several writes take this path only with release 88f832cc or
     /// earlier, or during an upgrade from such a release.
     async fn write_each(&mut self, ops: Vec<Op>) -> Result<v1::WriteReply, CallError> {
-        // Give up a node's data only if that is what keeps the node.
+        // The writes before a node's removal give up data on that node, and nothing undoes them if
+        // the removal is then refused. So try the removal alone first, and send the other writes
+        // only if the node's volumes are what prevents it.
         if let [_, .., removal @ Op::NodeRemove(_)] = &ops[..] {
             match self.write(removal.clone()).await {
                 Err(CallError::Refused { coded, .. }) if coded.code == "has_volumes" => {}

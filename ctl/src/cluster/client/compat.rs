@@ -12,8 +12,8 @@ use proto::{
 use std::{sync::Arc, time::Duration};
 
 impl Client {
-    /// Connects to `address`. Returns the connection only if the node there proves that it is one
-    /// of the folder's known managers.
+    /// Connects to a manager of the old release at `address`. Returns the connection only if the
+    /// node proves within `limit` that it is one of the folder's known managers.
     pub(super) async fn reach_older(
         &self,
         address: &str,
@@ -23,7 +23,9 @@ impl Client {
         with_timeout(limit, proven(&self.spawner, address, trust, managers)).await?
     }
 
-    /// Adds to the error about a node that is not a manager why `reach_older` was not tried.
+    /// Adds advice to the error `why` about a node whose certificate does not show it to be a
+    /// manager. If this client no longer accepts managers of the old release, the node may be one
+    /// of those, and needs an upgrade. Otherwise `why` is returned unchanged.
     pub(super) fn with_way_out(&self, why: String) -> String {
         let way_out = "it is a worker, or its release is older than the cluster's: in that case, \
                        install the cluster's release on it";
@@ -34,6 +36,8 @@ impl Client {
         }
     }
 
+    /// Stops accepting managers whose certificates do not state their role. Call this once the
+    /// cluster is known to have finished its upgrade from the old release.
     pub fn refuse_older(&self) {
         if let Key::Certificate(trust, _) = &self.key {
             trust.refuse_unproven();

@@ -18,7 +18,8 @@ impl Client {
         self.login().is_some_and(|login| login.not_after_ms <= now_ms())
     }
 
-    /// Whether using the login extends it. Those for CI and monitoring end on their date.
+    /// Whether `disco` renews this login automatically, as it does for an administrator. Logins for
+    /// CI and monitoring expire on a fixed date. True if the client has no certificate.
     pub(super) fn renews_itself(&self) -> bool {
         self.login().is_none_or(|login| matches!(login.subject, Subject::Admin(_)))
     }

@@ -24,7 +24,8 @@ const SCRIPT_MAX: Duration = Duration::from_secs(5);
 /// Returns the `host:port` of each listed server's node. Empty if the list cannot be read;
 /// `disco bootstrap` reports that error.
 pub async fn addresses(context: &Context) -> Vec<String> {
-    // A login that was issued through a control.sock does not know the provider.
+    // The list is of no use for a cluster on this machine or in a cloud. Any other provider is
+    // accepted, because a login that was issued through a control.sock names no provider.
     if context.remote_cluster().is_none_or(|cluster| cluster.is_elsewhere()) {
         return Vec::new();
     }
@@ -65,6 +66,7 @@ pub(super) async fn servers(context: &Context) -> Vec<ListedServer> {
     hosts.as_array().into_iter().flatten().filter_map(server).collect()
 }
 
+/// Returns the JSON array of hosts from client.js or hosts.js, or `null` if neither can be read.
 async fn listed(context: &Context) -> Value {
     let folder = context.folder.clone();
     // A script's future is not `Send`, and those of the client must be.
@@ -94,6 +96,8 @@ async fn hosts(folder: &Path) -> Option<Value> {
     evaluate(Modules::Memory(files.into()), "list").await
 }
 
+/// Calls `function` of client.js as a dry run, and returns its result. Returns `None` if the script
+/// fails or takes too long.
 async fn evaluate(modules: Modules, function: &str) -> Option<Value> {
     let options = ScriptOptions { dry_run: true, ..ScriptOptions::new(modules) };
     let call = async {
@@ -104,6 +108,7 @@ async fn evaluate(modules: Modules, function: &str) -> Option<Value> {
     proto::with_timeout(SCRIPT_MAX, call).await?
 }
 
+/// Answers each of a script's host operations with `null`, and discards its console output.
 struct NoEffects;
 
 impl HostOps for NoEffects {

@@ -51,7 +51,7 @@ use tonic::{Code, Response, Status};
 /// the time for all other addresses.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The hint for a cluster of which neither a manager nor a disk is left.
+/// The hint for a cluster that has lost all its managers and their disks.
 pub const RESTORE_HINT: &str = "if all servers are lost, `disco restore PLACE` makes a new cluster from the \
     bucket, folder or file with the backups: run it in a copy of this folder without .disco";
 /// Replaces [`RESTORE_HINT`] where volumes can have disks that outlive the servers.
@@ -108,10 +108,12 @@ pub enum CallError {
 /// is declared last takes precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectionHint {
+    /// The default: the nodes may be stopped, so advise starting them.
     Start,
     /// Like `Start`, for servers that this machine reaches over a network.
     Network,
-    /// Like `Start`, in a folder that has not made the cluster.
+    /// Like `Start`, for listed servers (provider `hosts`) in a folder that did not create the
+    /// cluster. Its list of servers may be out of date.
     Login,
     /// Like `Start`, where a security group admits only some addresses.
     SecurityGroup,
@@ -253,7 +255,7 @@ impl CallError {
         matches!(self, CallError::Unanswered { .. })
     }
 
-    /// Whether a node answers, but the certificates do not fit.
+    /// Whether a node was reached, but one side has rejected the other's certificate.
     pub fn is_certificate_refused(&self) -> bool {
         matches!(
             self,
@@ -350,7 +352,7 @@ struct Endpoint {
     address: String,
     grpc: DiscoClient<Channel>,
     channel: Channel,
-    /// The time for one attempt, once the node has proved slow.
+    /// A longer timeout for each attempt, set once the node has proved slow; see `slow_nodes`.
     raised_timeout: Option<Duration>,
 }
 
@@ -365,7 +367,7 @@ impl Endpoint {
     }
 }
 
-/// What the client needs to connect to an address.
+/// How the client authenticates itself and the nodes.
 #[derive(Clone)]
 enum Key {
     /// The `control.sock` of one node: there are no other addresses.
@@ -386,6 +388,8 @@ pub struct Client {
     /// The index of the endpoint that the next request tries first.
     preferred_endpoint: usize,
     time_limits: TimeLimits,
+    /// This client's random id, and the number of its last write. Together they let the cluster
+    /// recognize a repeated write.
     client: u64,
     sequence: u64,
     /// True if this machine cannot reach the addresses that nodes advertise. The client then
@@ -397,9 +401,9 @@ pub struct Client {
     folder: Option<Box<Context>>,
     /// For tunnels to nodes whose port is closed.
     ssh: Option<Box<tunnels::SshAccess>>,
-    /// What to advise if no node can be reached.
+    /// The default advice if no node can be reached. A more specific failure overrides it.
     hint: ConnectionHint,
-    /// Why the last request got no answer, if it got none.
+    /// The diagnosis of the last request, if no node has answered it.
     last_failure_hint: Option<ConnectionHint>,
     /// Reads that are sent together, or their saved replies.
     read_group: ReadGroup,
@@ -559,8 +563,9 @@ impl Client {
         self.time_limits
     }
 
-    /// The error for a request that no node has answered. `tried`: each address, and why it did not
-    /// answer.
+    /// Returns the error for a request that no node has answered. `tried` pairs each address with
+    /// its failure. The error's advice is `remedy`, unless this client's default hint takes
+    /// precedence.
     pub fn unanswered(&self, tried: Vec<(String, String)>, remedy: ConnectionHint) -> CallError {
         let least =
             if matches!(self.key, Key::Socket) { ConnectionHint::OtherSocket } else { self.hint };
@@ -654,6 +659,7 @@ impl Client {
         }
     }
 
+    /// Sends a request with the default timeout for each attempt, and retries temporary errors.
     async fn call<T, F>(
         &mut self,
         attempt: impl Fn(DiscoClient<Channel>) -> F,
@@ -686,7 +692,8 @@ impl Client {
         Box::pin(self.try_each_node(attempt_timeout, may_retry, attempt)).await
     }
 
-    /// Looks for another route to a node. If there is one, the next attempt takes it.
+    /// Looks for another route to a node, usually an SSH tunnel, after requests have been failing
+    /// since `failed_since`. Returns whether it found one; the next attempt then takes it.
     async fn turn_to_ssh(&mut self, failed_since: Instant) -> bool {
         let Some(ssh) = &mut self.ssh else { return false };
         let channels = Vec::from_iter(self.endpoints.iter().map(|it| it.channel.clone()));

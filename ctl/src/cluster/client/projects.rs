@@ -15,6 +15,7 @@ const TOO_OLD: &str =
     "the cluster's nodes run an older release, which cannot do this; upgrade them first";
 
 impl Client {
+    /// Sends a write that concerns one project, such as setting a key or storing new modules.
     pub async fn change(
         &mut self,
         project: &ProjectName,
@@ -25,6 +26,8 @@ impl Client {
         self.write(op).await.map_err(|error| if of_project { explained(error) } else { error })
     }
 
+    /// Sends a query that concerns one project. With `stale`, the node answers from its own copy of
+    /// the state.
     pub async fn look_up(
         &mut self,
         stale: bool,

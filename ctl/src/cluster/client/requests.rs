@@ -24,10 +24,10 @@ const PROGRAM_UPLOAD_TIMEOUT: Duration = Duration::from_secs(300);
 const REGISTRY_MAX: Duration = Duration::from_secs(30);
 const NEIGHBOURS_MAX: Duration = Duration::from_secs(10);
 const EVAL_TIMEOUT: Duration = Duration::from_secs(310);
-/// A write that is smaller than this gets no extra time.
+/// The slowest upload speed to allow for: a write gets one extra second for each this many bytes.
 const WRITE_BYTES_PER_SECOND: usize = 96 * 1024;
 
-/// How long a node may count its files.
+/// Limit for a request that makes a node measure or checksum its files.
 const COUNT_MAX: std::time::Duration = std::time::Duration::from_secs(610);
 
 impl Client {
@@ -175,7 +175,8 @@ impl Client {
         self.logs_tolerating(request, None).await
     }
 
-    /// Like `logs`, but the stream fails after this long a `silence`, if one is given.
+    /// Like `logs`. `silence`, if given, is how long the connection may be silent before it counts
+    /// as broken.
     pub async fn logs_tolerating(
         &mut self,
         request: &v1::LogsRequest,
@@ -201,7 +202,8 @@ impl Client {
     }
 
     /// Requests information about a node's machine. `node` is an id, or empty for the node that
-    /// answers.
+    /// answers. With `containers_after`, the reply includes a page of the machine's Docker
+    /// containers, starting after that name.
     pub async fn machine(
         &mut self,
         node: &str,

@@ -40,7 +40,9 @@ impl Client {
         self.last_failure_hint == Some(ConnectionHint::Overloaded)
     }
 
-    /// Which of these endpoints run, and merely need more time.
+    /// Returns the indexes of the `timed_out` endpoints that still accept connections, and so
+    /// merely need more time. Returns none if one of them knows no leader, because the delay is
+    /// then not due to a slow machine.
     pub(super) async fn slow_among(&self, timed_out: &BTreeSet<usize>) -> Vec<usize> {
         let mut slow = Vec::new();
         for index in timed_out {

@@ -29,14 +29,16 @@ use std::{
 
 /// This file in `.disco/` exists if the last command has needed a tunnel.
 const TUNNEL_MARKER_FILE: &str = "tunnel";
-/// The time for a port to accept a connection, and that for a port that was closed last time.
+/// How long a port may take to accept a connection. The shorter `RECHECK_MAX` applies if the port
+/// was closed for the previous command.
 const PROBE_MAX: Duration = Duration::from_secs(1);
 const RECHECK_MAX: Duration = Duration::from_millis(300);
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 /// The time for sshd to answer on an open connection. It is generous, because a second login may
 /// ask the user for a password.
 const SSHD_ANSWER_MAX: Duration = Duration::from_secs(8);
-/// The pause before another attempt, if the node or its server may be starting.
+/// How long to wait before probing a failed route again: `NODE_AGAIN` if SSH works but the node
+/// does not answer, and `SERVER_AGAIN` if SSH itself has failed. Either may still be starting.
 const NODE_AGAIN: Duration = Duration::from_secs(1);
 const SERVER_AGAIN: Duration = Duration::from_secs(10);
 
@@ -110,6 +112,8 @@ pub(super) fn channel(
     Channel::tcp_or_tunnel(spawner.clone(), address, tls, limits, open_socket)
 }
 
+/// Opens a socket to the node at `address` through its SSH tunnel. Returns `None` if there is no
+/// tunnel, so that the channel connects directly.
 fn open_socket(address: &str) -> Option<io::Result<OwnedFd>> {
     let Route::Tunnel { connection, .. } = routes().get(address)?.clone() else { return None };
     // A node listens on all addresses of its machine, unless it has a loopback address.
@@ -126,7 +130,7 @@ pub(super) fn note_answer(address: &str) {
     }
 }
 
-/// Why SSH has not reached this address either, if it was tried, and the advice for that.
+/// If the attempt to reach `address` through SSH has failed, returns the reason and any advice.
 pub(super) fn failure(address: &str) -> Option<(String, Option<ConnectionHint>)> {
     match routes().get(address)? {
         Route::Failed { why, remedy, .. } => Some((why.clone(), *remedy)),
@@ -144,7 +148,8 @@ pub(super) struct SshAccess {
 }
 
 impl SshAccess {
-    /// `None`: the cluster is on this machine or in a cloud.
+    /// Returns the folder's SSH access. `None` if the cluster is on this machine or in a cloud,
+    /// where tunnels are not used.
     pub(super) fn of(context: &Context) -> Option<SshAccess> {
         if context.remote_cluster()?.is_elsewhere() {
             return None;
@@ -231,8 +236,9 @@ impl SshAccess {
             None => false,
         };
 
-        // If the folder does not use a tunnel and the port refuses, the node is down, whatever SSH
-        // does. Otherwise a server that turns SSH away may well have a healthy node.
+        // Decide whether an SSH failure deserves advice about SSH. If the port refuses connections
+        // and the folder does not normally use a tunnel, the node is simply down. Otherwise the
+        // node may be healthy, and SSH is the obstacle.
         let needs_ssh = !is_port_refused || self.context.file(TUNNEL_MARKER_FILE).exists();
         let ssh_failure = |reason, again_at, remedy| Route::Failed {
             why: reason,
@@ -247,7 +253,8 @@ impl SshAccess {
         let SshClient::System(ssh) = &target.client else {
             return Some(Route::failed("a tunnel needs `ssh` of OpenSSH 8.5 or later", None));
         };
-        // Notice a server that is off sooner than a login would.
+        // Probe the SSH port first, which detects a server that is off sooner than a login would.
+        // Skip that if SSH has worked before, or if it goes through a proxy.
         let is_unproven = !was_tunnel_expected && !SharedConnection::was_made(target);
         if is_unproven && !ssh.has_proxy {
             match target.probe(PROBE_MAX).await {

@@ -5,7 +5,7 @@ use crate::{cluster::client::Client, terminal::message::Failure};
 use proto::{v1, with_timeout};
 use std::time::{Duration, Instant};
 
-/// How long the status may take that explains a timeout.
+/// After a timeout, how long to wait for the status that is used to explain it.
 const LAST_STATUS_WITHIN: Duration = Duration::from_secs(2);
 
 /// The time that is left of `--wait-timeout`. `None` means no limit.

@@ -139,12 +139,12 @@ pub struct Wait<'a> {
     pub changed: Vec<String>,
     /// The services that the command concerns, but has not changed.
     pub unchanged: Vec<String>,
-    /// Those of `unchanged` that have failed get one more attempt, because the cause may be gone.
+    /// Whether to restart the failed services in `unchanged` once, because the cause may be gone.
     pub retries: bool,
-    /// Those of `changed` that may fail: dependencies with `required: false`.
+    /// The services whose failure does not fail the wait: dependencies with `required: false`.
     pub optional: Vec<String>,
-    /// A newer version of a service does not fail the wait, because the cluster itself restarts
-    /// services, as it does after a failover.
+    /// Whether to keep waiting if a service gets a newer version, instead of failing. This is for
+    /// cases in which the cluster itself restarts services, such as a failover.
     pub follows_new_versions: bool,
 }
 

@@ -33,6 +33,7 @@ pub(super) struct Reported {
     services: BTreeMap<String, Awaited>,
     /// The unchanged services that were already retried, or seen updating, during this wait.
     tried: BTreeSet<String>,
+    /// Times the wait for clusters of an earlier release, which keep no deadlines themselves.
     patience: StallTimer,
 }
 
