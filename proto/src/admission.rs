@@ -200,7 +200,9 @@ impl ConnectionSlot {
 pub struct CallerStatusHandle(Weak<ConnectionSlot>);
 
 impl CallerStatusHandle {
-    /// Marks the caller as known or unknown. Unknown callers cannot evict a known caller.
+    /// Marks the caller as known (authenticated) or unknown, which moves its connection to the
+    /// slots for that kind of caller. Unknown callers cannot evict a known caller's connection.
+    /// Does nothing if the connection has closed.
     pub fn set(&self, known: bool) {
         let Some(slot) = self.0.upgrade() else { return };
         match known {

@@ -57,7 +57,9 @@ pub struct ChannelLimits {
     pub ping_interval: Duration,
     /// Close the connection if a ping is not answered within this time.
     pub ping_timeout: Duration,
-    /// A transfer survives a silence of this length, even if a ping would have timed out by then.
+    /// Replaces `ping_timeout` for transfers (calls with bulk data on a connection of their own),
+    /// if it is longer. A transfer fails once the peer has been silent for this time plus
+    /// `ping_interval`.
     pub transfer_patience: Duration,
     /// The largest gRPC message, in either direction.
     pub message_bytes_max: usize,
@@ -95,8 +97,8 @@ struct ChannelState {
     state: Mutex<State>,
 }
 
-/// Opens a stream socket to an address by another route than a direct connection. Returns `None` if
-/// the address has no tunnel.
+/// Opens a stream socket to an address through a tunnel, such as SSH, instead of directly. Returns
+/// `None` if the address has no tunnel.
 type Tunnel = fn(&str) -> Option<io::Result<OwnedFd>>;
 
 #[derive(Clone)]
@@ -155,9 +157,12 @@ impl Channel {
         Channel::new(spawner, address.into(), Target::Tcp(tls, tunnel), limits)
     }
 
-    /// A channel to a node that cannot accept connections at `address`. Each callback id sent to
-    /// `requests` must be delivered to that node, which then runs [`Callbacks::call_back`].
-    /// `callbacks` belongs to this process's own port.
+    /// A channel to a node that cannot accept connections, so it must connect to this process
+    /// instead (a callback). `address` only names the node in errors.
+    ///
+    /// For each connection, the channel sends a random id to `requests`. The caller must deliver
+    /// that id to the node, which then runs [`Callbacks::call_back`]. `callbacks` must be the value
+    /// in the `ServerLimits` of this process's port, where the connection arrives.
     pub fn by_callback(
         spawner: Spawner,
         address: String,
@@ -233,8 +238,8 @@ impl Channel {
         self.shared.state.lock().await.connection.as_ref()?.peer
     }
 
-    /// Returns a separate channel to the same server, with `timeout` as the timeout for a
-    /// handshake, a ping and a reply.
+    /// Returns a separate channel to the same server, whose timeouts for connecting, for a ping and
+    /// for a reply are all `timeout`. Used to give a slow server more time.
     pub fn with_patience(&self, timeout: Duration) -> Channel {
         let ChannelState { spawner, address, target, limits, .. } = &*self.shared;
         let limits = ChannelLimits {
@@ -246,8 +251,9 @@ impl Channel {
         Channel::new(spawner.clone(), address.clone(), target.clone(), limits)
     }
 
-    /// Whether something accepts connections at the address. The kernel accepts a connection even
-    /// if the server is slow. Always false for a channel that uses callbacks.
+    /// Whether something accepts connections at the address. This tells a slow server from one that
+    /// is down, because the kernel accepts a connection even if the server is too busy to answer.
+    /// Always false for a channel that uses callbacks.
     pub async fn is_accepted(&self) -> bool {
         match &self.shared.target {
             Target::Tcp(..) => self.shared.open_socket().await.is_ok(),
@@ -370,6 +376,8 @@ impl ChannelState {
                     self.forget(&connection).await;
                 }
                 _ => {
+                    // If the request's own body failed, for example on a message that is too large,
+                    // report that instead of the stream reset that it caused.
                     if let Some(status) = body_error.get() {
                         return Err(status.clone());
                     }

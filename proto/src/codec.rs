@@ -1,4 +1,4 @@
-//! prost's codec with small first buffers.
+//! prost's codec with small initial buffers.
 //!
 //! By default each call allocates 8 KiB for each direction, for which musl maps and unmaps pages.
 //! Most messages are far smaller, and a buffer grows when it must.

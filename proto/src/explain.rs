@@ -13,7 +13,9 @@ use tonic::Status;
 /// Why a connection could not be made, or has ended.
 #[derive(Clone, Debug)]
 pub struct ConnectionFailure {
+    /// The cause in a few words, as `Display` shows it.
     words: String,
+    /// Set if the TLS handshake failed because a certificate was rejected.
     pub rejected: Option<RejectedSide>,
     /// The machine has answered, and refused the TCP connection.
     pub is_refused: bool,
@@ -74,7 +76,8 @@ impl TransportError {
         TransportError::of(status)?.cause.rejected.as_ref()
     }
 
-    /// Builds the status of the call. `prefix` is the beginning of its message.
+    /// Builds the `UNAVAILABLE` status of the failed call, with the message `<prefix>: <cause>`.
+    /// `TransportError::of` gets this error back from the status.
     pub fn into_status(self, prefix: fmt::Arguments<'_>) -> Status {
         let mut status = Status::unavailable(format!("{prefix}: {self}"));
         status.set_source(Arc::new(self));

@@ -23,11 +23,12 @@ use crate::{admission::ConnectionSlot, callback::CALLBACK_GREETING};
 
 /// RFC 8446, 5.1: content type of the record that begins a handshake.
 const TLS_HANDSHAKE: u8 = 22;
-/// The first byte of a connection that carries links between services. A TLS handshake follows this
-/// byte, but the daemon does not perform it: it passes the connection to another process. No TLS
-/// record begins with this byte.
+/// The first byte of a connection that carries traffic between services on different nodes (a
+/// *link*). A TLS handshake follows this byte, but the daemon does not perform it: it passes the
+/// connection to the process that proxies links. No TLS record begins with this byte.
 pub const LINK_GREETING: u8 = b'L';
-/// Like [`LINK_GREETING`], for the mirror of a volume. The volume's number comes before the handshake.
+/// Like [`LINK_GREETING`], for a connection that replicates a volume to another node (a *mirror*).
+/// The volume's number follows this byte, and then the TLS handshake.
 pub const MIRROR_GREETING: u8 = b'M';
 /// How much a client may send during its handshake. A ClientHello takes 230 bytes, or 2 KiB with
 /// post-quantum keys; the certificate and signature of a node or an administrator take 1 KiB.
@@ -65,8 +66,11 @@ pub(crate) fn until_evicted<T>(
 /// What a connection is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConnectionPurpose {
+    /// gRPC over TLS.
     Requests,
+    /// Traffic between services, or the replication of a volume. Another process serves it.
     Link,
+    /// A node that cannot accept connections has connected at this process's request.
     Callback,
 }
 

@@ -89,7 +89,9 @@ fn is_streaming(path: &str) -> bool {
     STREAMING.contains(&path)
 }
 
-/// Whether the method at this path may carry bulk data, and so gets a connection of its own.
+/// Whether the method at this path may carry bulk data, and so gets a connection of its own (a
+/// *transfer*). That applies to all streaming methods except the four named here, which stay on the
+/// shared HTTP/2 connection.
 fn is_transfer(path: &str) -> bool {
     let method = path.rsplit('/').next().unwrap_or_default();
     is_streaming(path) && !["Raft", "Watch", "Callbacks", "CopyImage"].contains(&method)

@@ -10,8 +10,8 @@ use crate::{callback::Callbacks, tls::Session};
 pub struct ServerLimits {
     /// The maximum number of connections from known callers (see `identify_caller`).
     pub connections_max: usize,
-    /// Counts the other nodes. Each node raises `connections_max` and
-    /// `connections_max_on_low_memory`.
+    /// Counts the other nodes. For each of them, the server allows extra connections on top of
+    /// `connections_max` or `connections_max_on_low_memory`.
     pub peers: CountPeers,
     /// The maximum number of connections that have not sent a complete ClientHello yet.
     pub awaiting_client_hello_max: usize,
@@ -21,7 +21,8 @@ pub struct ServerLimits {
     pub unknown_callers_max: usize,
     /// Decides whether a caller is known.
     pub identify_caller: IdentifyCaller,
-    /// Takes the connections that begin with `LINK_GREETING` or `MIRROR_GREETING`.
+    /// Takes over the connections that are not for gRPC: traffic between services
+    /// (`LINK_GREETING`), and the replication of volumes (`MIRROR_GREETING`).
     pub take_link: TakeLink,
     /// Used to request callbacks and to answer such requests. A callback is the way to reach a node
     /// that cannot accept incoming connections.
@@ -31,7 +32,8 @@ pub struct ServerLimits {
     /// The maximum number of open requests on one connection. A lower, fixed limit applies to
     /// callers without a certificate.
     pub streams_per_connection_max: u32,
-    /// The largest gRPC message, in either direction.
+    /// The largest gRPC request. `Routes` allows larger requests for deploys, and larger replies
+    /// from the services `Disco` and `Peer`. It allows only smaller requests to join.
     pub message_bytes_max: usize,
     /// The idle timeout for connections that have never sent a request, and for connections of
     /// unknown callers. A connection is idle while it has no open request.
@@ -58,8 +60,9 @@ pub struct ServerLimits {
 
 type Number = dyn Fn(&Caller) -> Option<u64> + Send + Sync;
 
-/// Says whether the service knows a caller, and gives each known caller a number. Called once per
-/// TLS connection, after the handshake.
+/// Returns a number that identifies an authenticated (*known*) caller, or `None` for any other
+/// caller. Connections with the same number are counted together when the server must close some.
+/// Called once per TLS connection, after the handshake.
 #[derive(Clone)]
 pub struct IdentifyCaller(pub Arc<Number>);
 
@@ -76,8 +79,9 @@ impl Default for IdentifyCaller {
     }
 }
 
-/// Takes over a connection that carries links (traffic between services) or a mirror, rather than
-/// requests. Its greeting has not been read from the socket yet.
+/// Takes over a connection that carries traffic between services (a link) or replicates a volume (a
+/// mirror), rather than requests. The first byte, which tells these apart, has not been read from
+/// the socket yet.
 #[derive(Clone)]
 pub struct TakeLink(pub Arc<dyn Fn(TcpStream) + Send + Sync>);
 

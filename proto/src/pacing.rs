@@ -25,19 +25,21 @@ const DELAY_NEGLIGIBLE: Duration = Duration::from_millis(37);
 /// A transfer may always send this many bytes a second, so it finishes even if other programs keep
 /// the queue full.
 const RATE_MIN: f64 = 16_000.0;
-/// The share of the link's rate that a transfer gets while the queue drains.
+/// The fraction of the link's rate to which a transfer is limited, so that a long queue drains.
 const DRAINING_SHARE: f64 = 0.75;
-/// The factors by which the limit grows with each sample, if the queue is nearly empty and if not.
+/// The factors by which the limit grows with each sample: fast while the queue is nearly empty, and
+/// slowly while it adds a delay of up to `DELAY_MAX`.
 const FAST_GROWTH: f64 = 1.12;
 const SLOW_GROWTH: f64 = 1.03;
-/// The weight that the highest rate keeps with each sample. A single slow sample thus does not
-/// count as the link's rate.
+/// The remembered peak rate is multiplied by this factor with each sample. It thus fades gradually,
+/// and a single slow sample is not mistaken for the link's rate.
 const PEAK_DECAY: f64 = 0.8;
 /// The shortest round-trip time is remembered for one to two periods of this many samples. It must
 /// expire, because a path that has become longer would otherwise look like a queue for ever.
 const PERIOD_SAMPLES: u32 = 150;
 
-/// Sending this much between two samples counts as a request. A transfer's heartbeat is smaller.
+/// If a socket sends at least this many bytes between two samples, it is assumed to have sent a new
+/// request. The heartbeat frames of a transfer stay below this size.
 const REQUEST_BYTES_MIN: u64 = 64;
 /// How many samples in a row must have received data before a download's round-trip time counts.
 /// At the start of a reply, that time includes the time that the server took to answer.
@@ -50,9 +52,10 @@ const WINDOW_BYTES_MAX: u32 = 1 << 30;
 /// How a connection is paced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// For a connection to another node, which paces what it sends itself.
+    /// Limits only what this side sends. For a connection to another node, because that node limits
+    /// its own sending.
     Sending,
-    /// For a connection to any other machine.
+    /// Also limits what this side receives. For a connection to any machine that is not a node.
     BothDirections,
 }
 
@@ -151,13 +154,15 @@ fn count_steady_samples(earlier: u32, sent: u64, received: u64) -> u32 {
     if received == 0 || sent >= REQUEST_BYTES_MIN { 0 } else { earlier.saturating_add(1) }
 }
 
-/// Chooses the limit. All rates are in bytes a second.
+/// Chooses the rate limit for one direction of a connection, from its round-trip times. All rates
+/// are in bytes a second.
 struct Pacer {
     /// The shortest round-trip times of the previous and the current period. The lower one counts
     /// as the time with an empty queue.
     shortest_round_trips: [Duration; 2],
     samples_in_period: u32,
     recent_peak_rate: f64,
+    /// Infinite until a long queue is first seen.
     limit: f64,
 }
 

@@ -1,5 +1,5 @@
-//! `Debug` for messages that contain secrets in plain text: it leaves the secrets out, so that they
-//! cannot get into a log.
+//! `Debug` for two messages that contain secrets in plain text. It leaves the secrets out, so that
+//! they cannot get into a log. `build.rs` turns off the derived `Debug` for these messages.
 
 use crate::v1;
 use std::fmt;
@@ -10,7 +10,8 @@ impl fmt::Debug for v1::SecretSet {
     }
 }
 
-/// The field `orders` tells a node which tasks to run, and contains the secrets of these tasks.
+/// Leaves out the field `orders`, which tells a node which tasks to run, and contains the secrets
+/// of these tasks.
 impl fmt::Debug for v1::ReportReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ReportReply")

@@ -23,7 +23,8 @@ use crate::{
 
 /// The largest join request: a certificate request of about 300 bytes, names, and up to 16 labels.
 const JOIN_BYTES_MAX: usize = 16 * 1024;
-/// The methods whose requests may contain a version of a project.
+/// The methods whose requests may contain all script files of a project, and so may exceed the
+/// usual size limit.
 const DEPLOY_METHODS: [&str; 3] = ["Write", "Plan", "Forward"];
 
 type Reply = Pin<Box<dyn Future<Output = Result<http::Response<Body>, Infallible>> + Send>>;
@@ -48,10 +49,13 @@ impl Routes {
         }
     }
 
-    /// Raises the limit on request size for the callers for whom `may_apply` is true, so that they
-    /// can send whole versions of a project. Applies to the services that are added after this
-    /// call. Other callers keep the smaller limit, because a request is in memory before its
-    /// service sees who has sent it.
+    /// Raises the limit on request size for callers that may deploy, so that they can send all
+    /// script files of a project (a *version*) in one request. `may_apply` gets a request's
+    /// extensions, which identify the caller. Applies to the services that are added after this
+    /// call.
+    ///
+    /// Other callers keep the smaller limit, because a request is read into memory before its
+    /// service checks who has sent it.
     #[must_use]
     pub fn versions_from(
         self,

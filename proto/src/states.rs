@@ -1,5 +1,5 @@
-//! The states in a status, as enums. On the wire they are words, so that a later release can add
-//! some.
+//! Enums for the states of rollouts, tasks and nodes in the cluster's status. The protocol sends
+//! these states as strings, so that a later release can add new ones.
 
 use crate::v1;
 use disco_model::{
@@ -18,6 +18,8 @@ worded! {
 }
 
 worded! {
+    /// The state of a task, which is one replica of a service. `Paused` (its processes are frozen)
+    /// and `Held` (it does not run) both mean that too few nodes are alive.
     pub enum TaskState {
         Pending = "pending",
         Starting = "starting",
@@ -32,6 +34,8 @@ worded! {
 }
 
 worded! {
+    /// The state of a node. An `Unreachable` node still reports to the leader, but the leader
+    /// cannot connect to it.
     pub enum NodeState {
         Joining = "joining",
         Ready = "ready",

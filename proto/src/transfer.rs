@@ -32,32 +32,39 @@ use crate::{io::Spawner, is_between_nodes};
 pub(crate) const PROTOCOL: &[u8] = b"disco-transfer/1";
 
 const HEARTBEAT: u8 = 0;
-/// Lines of `name:value`.
+/// The kind of frame that has the headers, as lines of `name:value`.
 const HEAD: u8 = 1;
 const DATA: u8 = 2;
-/// The trailers, in the form of a head.
+/// The kind of frame that ends a message. It has the trailers, encoded like the headers.
 const END: u8 = 3;
 /// The header with a request's path.
 const PATH: &str = "path";
 
-/// The header with the seconds of silence that a request tolerates.
+/// The header in which a request says for how many seconds the peer may be silent before the call
+/// fails.
 const SILENCE: &str = "disco-silence-max";
 
-/// The longest silence that a request can tolerate. TCP waits up to two minutes between its
-/// retransmissions, so a call with this limit survives an outage of three minutes.
+/// The longest time for which a request may allow its peer to be silent. TCP waits up to two
+/// minutes between its retransmissions, so a call with this limit survives an outage of three
+/// minutes.
 pub const SILENCE_MAX: Duration = Duration::from_secs(300);
 
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
 const HEAD_BYTES_MAX: usize = 16 * 1024;
-/// A message with 64 KiB of data is passed on in one piece.
+/// The most bytes that the reader passes on at once. This is a little over 64 KiB, so that a
+/// message with 64 KiB of data is not split.
 const PIECE_BYTES: usize = 65 * 1024;
-/// How much content shares a TLS record with the kind and length of its frame.
+/// How many bytes of a frame's content are written together with its 5-byte prefix (kind and
+/// length). Together they fill one TLS record, so the prefix needs no record of its own.
 const FIRST_BYTES: usize = 16 * 1024 - 5;
 
 type Received = Result<Frame<Bytes>, Status>;
 
-/// Makes a streaming request that fails after this long a `silence`, or after that of its channel
-/// if it is `None`. The server waits at least as long, unless it is of release 0.2.0 or earlier.
+/// Wraps `message` in a streaming request that fails only once the peer has sent nothing for
+/// `silence`. With `None`, the channel's own limit applies.
+///
+/// The request passes the limit on to the server, which then tolerates a silent client for at least
+/// as long. Servers of release 0.2.0 and earlier ignore it.
 pub fn tolerating_silence<T>(message: T, silence: Option<Duration>) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     if let Some(silence) = silence {
@@ -66,7 +73,8 @@ pub fn tolerating_silence<T>(message: T, silence: Option<Duration>) -> tonic::Re
     request
 }
 
-/// Returns the silence that was given to [`tolerating_silence`], up to [`SILENCE_MAX`].
+/// Returns how long the sender of `request` allows its peer to be silent, at most [`SILENCE_MAX`].
+/// Returns `None` unless the sender set a limit with [`tolerating_silence`].
 pub fn tolerated_silence<T>(request: &tonic::Request<T>) -> Option<Duration> {
     silence_in(request.metadata().as_ref())
 }
@@ -143,8 +151,9 @@ pub(crate) async fn call(
     Ok(response)
 }
 
-/// Makes the transfer on `socket` yield to the heartbeats between nodes, until this future is
-/// dropped. Does nothing without a socket, and never returns.
+/// Limits the rate of the transfer on `socket` whenever it would delay other traffic, such as the
+/// heartbeats between nodes. Runs until this future is dropped, and does nothing without a socket.
+/// If the peer is a node, only sending is limited, because that node limits its own.
 async fn pace_if_set<T>(socket: Option<TcpStream>, is_peer_a_node: bool) -> T {
     #[cfg(target_os = "linux")]
     if let Some(socket) = socket {
@@ -209,7 +218,8 @@ pub(crate) async fn serve<F: Future<Output = http::Response<Body>>>(
 }
 
 /// Answers with `status` without reading the request. Then discards what the client sends, until
-/// the client disconnects.
+/// the client disconnects: closing a socket with unread data resets the connection, and the client
+/// could lose the answer.
 pub(crate) async fn refuse(
     mut io: impl AsyncRead + AsyncWrite + Unpin,
     status: Status,
@@ -223,8 +233,9 @@ pub(crate) async fn refuse(
     }
 }
 
-/// Turns received frames into a body, which ends after its trailers or an error. The body keeps the
-/// task `connection` running.
+/// Turns received frames into a body, which ends after its trailers or an error. `connection` is
+/// the task that receives the frames, if there is a separate one. The body owns that task, so
+/// dropping the body cancels it.
 fn body_of(frames: Receiver<Received>, connection: Option<smol::Task<()>>) -> Body {
     Body::new(StreamBody::new(
         stream::unfold(Some((frames, connection)), |open| async {

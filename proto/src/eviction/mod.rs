@@ -16,15 +16,15 @@ use crate::source::SourceNetwork;
 /// A connection is protected from eviction for this long after its handshake begins. If the caller
 /// is unknown, the protection starts again when the handshake ends.
 const NEW_FOR: Duration = Duration::from_secs(1);
-/// The connection of a member or an administrator counts as idle after this long without an open
-/// request.
+/// The connection of a known caller, such as a node or an administrator, counts as idle after this
+/// long without an open request. It then loses its protection from eviction.
 const IDLE: Duration = Duration::from_secs(5);
-/// The maximum number of remembered sources. A source is remembered when a member or an
-/// administrator connects from it.
+/// The maximum number of remembered sources. A source network is remembered when a known caller
+/// connects from it, and its connections are then evicted later than others.
 const REMEMBERED_SOURCES_MAX: usize = disco_model::base::limits::NODES_MAX + 32;
-/// Subtracted from the load of a remembered source, so that its connections are evicted later than
-/// others. This lets members reconnect even if unknown callers from many different sources fill the
-/// port.
+/// Subtracted from the load (the number of connections) of a remembered source, so that its
+/// connections are evicted later than others. This lets nodes reconnect even if unknown callers
+/// from many different sources fill the port.
 const REMEMBERED_SOURCE_CREDIT: i32 = 4;
 
 /// The stages of a connection, in order.
@@ -36,11 +36,13 @@ pub(crate) enum ConnectionStage {
     Handshake,
     /// The server answers requests from a caller that the service does not know.
     Unknown,
-    /// The server answers requests from a member or an administrator.
+    /// The server answers requests from an authenticated caller, such as a node or an
+    /// administrator.
     Known,
 }
 
-/// Connections of one group are counted together.
+/// The client to which a connection is attributed. When a stage is full, the group with the most
+/// connections in that stage loses one first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ConnectionGroup {
     /// All callers from one source, except the callers that the service has identified.
@@ -73,7 +75,7 @@ impl Capacity {
 pub(crate) struct Table<T> {
     next: u64,
     open: BTreeMap<u64, Connection<T>>,
-    /// Sources from which members and administrators have connected, oldest first.
+    /// Sources from which known callers have connected, oldest first.
     remembered_sources: VecDeque<SourceNetwork>,
 }
 
@@ -90,17 +92,21 @@ struct Connection<T> {
     close_signal: T,
 }
 
-/// How well a connection is protected from eviction. The group with the highest load loses a
-/// connection first. Within that group, unprotected connections are closed first.
-/// `connection_to_evict` defines the load.
+/// How well a connection is protected from eviction, weakest first. The rules compare the *load* of
+/// two groups, which is a group's number of connections at the stage, less any
+/// `REMEMBERED_SOURCE_CREDIT`. The group with the highest load loses a connection first, and within
+/// that group, unprotected connections go first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Protection {
+    /// A new connection may evict this connection if both belong to the same group, or if the load
+    /// of the newcomer's group is lower.
     None,
-    /// A new connection may evict this connection only if both belong to the same group, or if the
-    /// load of the newcomer's group is lower by at least 2.
+    /// The connection is not authenticated, and reached its stage less than `NEW_FOR` ago. A new
+    /// connection may evict it only if both belong to the same group, or if the load of the
+    /// newcomer's group is lower by at least 2.
     New,
-    /// A new connection may evict this connection only if the load of the newcomer's group is lower
-    /// by at least 2.
+    /// A known caller is using the connection. A new connection may evict it only if the load of
+    /// the newcomer's group is lower by at least 2.
     Busy,
 }
 

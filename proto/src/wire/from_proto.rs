@@ -71,6 +71,7 @@ pub fn write(
         Wire::TokenRevoke(revoke) => WriteOp::Command(Command::TokenRevoke(revoke.id)),
         Wire::Batch(batch) => WriteOp::Batch(batch_of(batch, id)?),
         Wire::DryRun(batch) => WriteOp::DryRun(batch_of(batch, id)?),
+        // The user gives up the files at this path of a node, so that the node can be removed.
         Wire::PathAbandon(v1::PathAbandon { node, path }) => {
             WriteOp::Command(Command::PathAbandon { node: node_id(&node)?, path })
         }
@@ -203,8 +204,9 @@ pub fn write(
     Ok((id, op))
 }
 
-/// Parses the writes of a batch, which all take the client of the batch's `id`. A batch may not
-/// contain another batch, a dry run or a CA rotation.
+/// Parses the writes of a batch, which are applied together or not at all. Only the batch's `id`
+/// identifies the request, so the ids of the single writes are ignored. A batch may not contain
+/// another batch, a dry run or a CA rotation.
 fn batch_of(batch: v1::WriteBatch, id: RequestId) -> Result<Vec<WriteOp>, Status> {
     use v1::write_request::Op;
     let no_keys = || Err(invalid("writes", "ca_rotate"));
@@ -215,7 +217,8 @@ fn batch_of(batch: v1::WriteBatch, id: RequestId) -> Result<Vec<WriteOp>, Status
     batch.writes.into_iter().map(entry).collect()
 }
 
-/// Decodes the order of a build, and checks that its project name is valid.
+/// Decodes a request to build an image (a `BuildOrder`), and checks that its project name is valid.
+/// Decoding alone would accept any text as the name.
 ///
 /// # Errors
 /// The order is malformed.
@@ -260,7 +263,11 @@ fn volume(change: VolumeChange) -> WriteOp {
     WriteOp::Command(Command::Volume(change))
 }
 
-/// Converts a node's report. `from` is the node named in the caller's certificate.
+/// Parses the status report that a node regularly sends to the leader. `from` is the node named in
+/// the caller's certificate.
+///
+/// The protocol's field names cannot change, so several differ from the clearer ones in the model.
+/// `to_proto::report` explains them.
 ///
 /// # Errors
 /// `denied` if the report is for another node, `invalid` if the report's node id cannot be parsed.
@@ -398,12 +405,14 @@ fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
     })
 }
 
-/// The leader keeps what each node reports about its old processes, so that must be small.
+/// Limits on a node's report of helper processes that still run the executable from before an
+/// upgrade: their number, and the length of each reason. The leader keeps these reports, so they
+/// must be small.
 const OLD_PROCESSES_MAX: usize = 16;
 const WHY_OLD_CHARS_MAX: usize = 300;
 
-/// Parses a report of a process that still runs an older program. Returns `None` if only a newer
-/// release can parse it.
+/// Parses a node's report of a helper process that still runs the executable from before an
+/// upgrade. Returns `None` if only a newer release can parse it.
 pub fn old_process(old: &v1::OldProcess) -> Option<OldProcess> {
     OldProcess::parse(
         &old.role,
@@ -561,6 +570,7 @@ fn role(text: &str) -> Result<Role, Status> {
         .ok_or_else(|| invalid("role", text))
 }
 
+/// Parses the stage of a CA rotation that a request wants to advance from.
 fn stage(text: &str) -> Result<RotationStage, Status> {
     [RotationStage::Introduced, RotationStage::Certifying, RotationStage::Showing]
         .into_iter()

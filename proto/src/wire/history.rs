@@ -12,14 +12,15 @@ pub fn minute_of(at_ms: u64) -> u32 {
 }
 
 impl v1::HistoryRequest {
-    /// Returns the minutes that overlap the requested time.
+    /// Returns the minutes since 1970 that overlap the requested time. An `until_ms` of 0 means
+    /// that the time has no end.
     pub fn minute_range(&self) -> Range<u32> {
         let last = minute_of(self.until_ms.checked_sub(1).unwrap_or(u64::MAX));
         minute_of(self.since_ms)..last.saturating_add(1)
     }
 
-    /// Removes the services that are not requested. Returns `None` if the block is outside the
-    /// requested time.
+    /// Narrows a stored block of history to the requested service, or keeps all services if the
+    /// request names none. Returns `None` if the block lies wholly outside the requested time.
     pub fn select(&self, mut block: v1::HistoryBlock) -> Option<v1::HistoryBlock> {
         let (wanted, measured) = (self.minute_range(), block.minute_range());
         block.services.retain(|it| self.service.is_empty() || it.service == self.service);
@@ -32,7 +33,8 @@ impl v1::HistoryBlock {
         self.first_minute..self.first_minute.saturating_add(self.minutes)
     }
 
-    /// Returns the minutes of one of this block's entries.
+    /// Returns the minutes since 1970 that one of this block's entries covers. An entry covers a
+    /// single minute, or several in a row if the service was idle.
     pub fn minute_range_of(&self, entry: &v1::HistoryEntry) -> Range<u32> {
         let first = self.first_minute.saturating_add(entry.offset);
         first..first.saturating_add(entry.further_minutes).saturating_add(1)

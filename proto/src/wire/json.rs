@@ -27,6 +27,7 @@ pub fn status(status: &v1::Status) -> Value {
         "volumes": status.volumes.iter().map(volume).collect::<Vec<_>>(),
         "certificates": status.certificates.iter().map(certificate).collect::<Vec<_>>(),
         "images": status.images.iter().map(image).collect::<Vec<_>>(),
+        // The cluster.js of the first project, from which the cluster was created.
         "script": { "version": status.script_version, "applied": status.script_applied, "error": non_empty(&status.script_error) },
         "events": status.events.iter().map(event).collect::<Vec<_>>(),
         "problems": status.problems,
@@ -101,6 +102,7 @@ pub fn node(node: &v1::Node) -> Value {
     })
 }
 
+/// Converts to JSON a helper process that still runs the executable from before an upgrade.
 fn old_process(old: &v1::OldProcess) -> Value {
     json!({ "role": old.role, "pid": (old.pid != 0).then_some(old.pid), "code": old.code, "why": non_empty(&old.why) })
 }
@@ -119,6 +121,7 @@ pub fn instance(instance: &v1::Instance) -> Value {
 
 pub fn project(project: &v1::Project) -> Value {
     json!({
+        // The first project has an empty name, which users see as `/`.
         "name": if project.name.is_empty() { "/" } else { &project.name },
         "version": project.version,
         "applied": project.applied,
@@ -129,8 +132,8 @@ pub fn project(project: &v1::Project) -> Value {
 }
 
 /// Converts a volume to JSON, with its backup repositories (under the key `copies`), the node that
-/// is prepared to take it over, its cloud disk and its mirror. Empty strings, and times that are 0,
-/// become `null`.
+/// is prepared to take it over, its cloud disk and its mirror. Optional values, which protobuf
+/// sends as an empty string or 0 if they are missing, become `null`.
 pub fn volume(volume: &v1::Volume) -> Value {
     let deleted_ms = (volume.deleted_ms > 0).then_some(volume.deleted_ms);
     let v1::Volume { name, node, made_ms, used_by, number, copies: repositories, .. } = volume;
@@ -225,6 +228,7 @@ fn condition(v1::Condition { state, reason, service, message }: &v1::Condition) 
     json!({ "state": state, "reason": non_empty(reason), "service": non_empty(service), "message": non_empty(message) })
 }
 
+/// Converts one run of a scheduled service to JSON. `ended_ms` is `null` until the run ends.
 fn run(run: &v1::Run) -> Value {
     let ended_ms = Some(run.ended_ms).filter(|at| *at != 0);
     json!({ "task": run.task, "due_ms": run.due_ms, "ended_ms": ended_ms, "failure": non_empty(&run.failure) })
@@ -274,6 +278,8 @@ fn non_empty(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
+/// Converts a tie to JSON: something, such as a volume, that restricts a service to certain nodes.
+/// If `firm` is false, these nodes are only preferred.
 fn tie(tie: &v1::Tie) -> Value {
     json!({ "kind": tie.kind, "name": tie.name, "nodes": tie.nodes, "firm": tie.firm })
 }

@@ -1,8 +1,8 @@
 //! Converts between protobuf and `model`, in both directions, writes the status as JSON, and
 //! defines how refusals are reported.
 //!
-//! The gRPC services (`api`) and the connections to other nodes (`peers`) both use protobuf. Their
-//! shared code lives here, so that neither has to import the other.
+//! In the daemon, both the gRPC services (its module `api`) and the connections to other nodes
+//! (`peers`) use protobuf. Their shared code lives here, so that neither has to import the other.
 
 pub mod admins;
 pub mod coded;

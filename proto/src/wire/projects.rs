@@ -40,6 +40,8 @@ pub fn write(write: v1::ProjectWrite) -> Result<WriteOp, Status> {
         Wire::Apply(apply) => {
             return Ok(WriteOp::Apply { project, draft: Box::new(draft(apply)?) });
         }
+        // A rollback to a stored version. With `base`, the user has confirmed a plan, and the
+        // rollback is refused if the project has changed since that plan.
         Wire::ReturnTo(v1::ReturnTo { version, base: Some(base) }) => {
             ProjectChange::PlannedReturn { number: version, base, permissions: None }
         }
@@ -49,6 +51,7 @@ pub fn write(write: v1::ProjectWrite) -> Result<WriteOp, Status> {
         Wire::ServicesStart(services) => ProjectChange::ServicesStart(services.names),
         Wire::ServicesRemove(services) => ProjectChange::ServicesRemove(services.names),
         Wire::ServicesRecreate(services) => ProjectChange::ServicesRecreate(services.names),
+        // These services no longer have to listen on the ports that their earlier tasks used.
         Wire::ServicesAccept(services) => ProjectChange::ServicesAccept(services.names),
         Wire::ImagesPulled(v1::PulledImages { images }) => {
             let read = |(name, digest): (String, String)| {
@@ -61,6 +64,7 @@ pub fn write(write: v1::ProjectWrite) -> Result<WriteOp, Status> {
         Wire::StopTimeout(v1::StopTimeout { services, ms }) => {
             ProjectChange::StopTimeout { services, ms: ms.min(u32::MAX.into()) }
         }
+        // `disco run`. A composition says where the values of variables are within a secret.
         Wire::Run(v1::RunTask { service, spec, secrets, has_ports, detached, compositions }) => {
             let compositions = compositions
                 .into_iter()
@@ -76,6 +80,7 @@ pub fn write(write: v1::ProjectWrite) -> Result<WriteOp, Status> {
                 run: Box::new(RunRequest {
                     service,
                     spec,
+                    // The leader fills this in, by encrypting the plain `secrets` below.
                     secrets: Default::default(),
                     has_ports,
                     is_detached: detached.then_some(true),
@@ -169,6 +174,7 @@ fn draft(apply: v1::Apply) -> Result<VersionDraft, Status> {
     })
 }
 
+/// Decodes the record of where the values of variables are within a secret.
 fn composition_of(bytes: &[u8]) -> Result<Composition, Status> {
     codec::decode(bytes).map_err(|_| invalid("composition", "unreadable"))
 }
@@ -192,8 +198,9 @@ pub fn plan(
     Ok(Request::Plan { project: named(&project)?, subject })
 }
 
-/// Parses the change of one link into the link's name and its new target. An empty target becomes
-/// `None`.
+/// Parses a change to one of a service's links, which are the names under which it reaches other
+/// services. Returns the link's name and its new target. An empty target becomes `None`, which
+/// removes the link.
 fn link(
     v1::LinkChange { name, target, port }: v1::LinkChange,
 ) -> Result<(String, Option<LinkTarget>), Status> {
@@ -233,6 +240,8 @@ pub fn secrets(secrets: Vec<SecretView>) -> v1::Secrets {
     v1::Secrets { secrets: secrets.into_iter().map(info).collect() }
 }
 
+/// Converts the stored files of one version of a project to protobuf: its script files (`modules`),
+/// and the Compose files that they were made from (`sources`), if any.
 pub(super) fn version_files(files: VersionFiles) -> v1::VersionFiles {
     v1::VersionFiles {
         number: files.number,

@@ -1,6 +1,6 @@
 //! How a node reports a refusal: a gRPC status, a message for the user, and a stable,
-//! machine-readable code in the `disco-code` metadata. Names and limits (`RefusalReason`) are in
-//! the details of the status.
+//! machine-readable code in the `disco-code` metadata. The details of the status may also hold a
+//! `RefusalReason`, whose fields let a program read, for example, which limit was exceeded.
 
 use crate::{compat, v1};
 use disco_model::{
@@ -22,8 +22,8 @@ pub fn refuse(code: &'static str, why: impl Into<String>) -> Status {
     with_details(code, why.into(), Vec::new())
 }
 
-/// Builds a refusal from a structured reason. The reason's names and limits go into the details of
-/// the status.
+/// Builds a refusal from a structured reason. The reason's fields, such as a name or a limit, go
+/// into the details of the status, where `reason_of` finds them.
 pub fn because(reason: &RefusalReason) -> Status {
     with_details(
         reason.refusal_code(),
@@ -39,7 +39,8 @@ fn with_details(code: &'static str, why: String, details: Vec<u8>) -> Status {
     Status::with_details_and_metadata(grpc_code(code), why, details.into(), metadata)
 }
 
-/// Decodes the structured reason of a refusal, with its names and limits, if it has one.
+/// Decodes the structured reason that `because` has put into a refusal: a code with named fields.
+/// Returns `None` if the status has none.
 pub fn reason_of(status: &Status) -> Option<CodeWithFields> {
     v1::Coded::decode(status.details())
         .ok()
@@ -54,8 +55,8 @@ pub fn invalid(field: &str, value: &str) -> Status {
     because(&RefusalReason::BadField { field: field.into(), value: shown })
 }
 
-/// Builds the refusal to send when the core's answer does not match the request. Only a bug can
-/// cause such an answer.
+/// Builds the refusal to send when the cluster's state machine returns an answer of the wrong type
+/// for the request. Only a bug can cause such an answer.
 pub fn wrong_reply() -> Status {
     refuse("internal", "internal error: the answer belongs to another request")
 }
@@ -65,7 +66,8 @@ pub fn unformed(node: NodeId) -> Status {
     because(&RefusalReason::Unformed { node: node.to_string() })
 }
 
-/// Reads the node's id from a refusal that `unformed` built.
+/// Returns the id of the node that has refused a request because it is not part of a cluster yet
+/// (see `unformed`). An old node sends no structured reason, so its message is parsed instead.
 pub fn unformed_id(status: &Status) -> Option<NodeId> {
     let Some(coded) = reason_of(status) else { return compat::unformed_id(status.message()) };
     if let RefusalReason::Unformed { node } = RefusalReason::read(&coded)? {

@@ -61,6 +61,7 @@ pub fn principal(principal: &Principal) -> String {
     }
 }
 
+/// Builds the reply to a write request. `index` is the write's position in the Raft log.
 pub fn write_reply(index: u64, result: WriteResult) -> v1::WriteReply {
     use v1::write_reply::Result as Wire;
     let result = match result {
@@ -252,6 +253,7 @@ pub fn status(view: StatusView) -> v1::Status {
         None => v1::Volume { size: volume_sizes.get(&volume.name).copied(), ..volume },
     };
 
+    // The fields `script_*` describe the first project, from which the cluster was created.
     let first_project = view.projects.first().cloned().unwrap_or_default();
     let node_info: BTreeMap<_, _> =
         view.nodes.iter().map(|node| (node.id, (node.state, node.address.clone()))).collect();
@@ -311,10 +313,14 @@ pub fn status(view: StatusView) -> v1::Status {
             .into_iter()
             .map(|service| self::service(service, &node_info))
             .collect(),
+        // The tasks of removed services that have not ended yet: their number, and the service of
+        // each.
         ending_tasks: view.ending_tasks.len() as u32,
         ending_services: view.ending_tasks,
         stop_timeout_ms: view.stop_timeout_ms,
+        // Tells the client that services have a `condition`. An earlier release leaves this false.
         knows_conditions: true,
+        // The newest version of the Raft log's format that the cluster may use.
         kinds_allowed: view.kinds_allowed,
         copying: view.running_backups.into_iter().map(copy_progress).collect(),
         script_version: first_project.version,
@@ -331,6 +337,7 @@ pub fn status(view: StatusView) -> v1::Status {
             .into_iter()
             .map(|left| left_copies(left, view.cluster))
             .collect(),
+        // Removed volumes that wait for deletion, and new ones whose data is still arriving.
         given_up_volumes: view
             .trashed_volumes
             .into_iter()
@@ -404,7 +411,8 @@ fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
     }
 }
 
-/// Converts the backups that remain of a deleted volume to a volume's entry in the status.
+/// Converts the backups that remain of a deleted volume to protobuf. The status lists them as a
+/// `Volume` that has only a name, backups and `deleted_ms`.
 fn left_copies(left: OrphanedBackups, cluster: ClusterId) -> v1::Volume {
     let copies = left.repositories.into_iter().map(|one| backup_repository(one, cluster)).collect();
     v1::Volume { name: left.name, copies, deleted_ms: left.deleted_ms, ..Default::default() }
@@ -435,8 +443,9 @@ fn backup_repository(
     cluster: ClusterId,
 ) -> v1::VolumeCopies {
     let node = repository.node().map(|node| node.to_string()).unwrap_or_default();
-    // The repository is either in a bucket or on a node, so one of `bucket` and `folder` is empty.
-    // `repository.folder()` returns the folder inside the bucket.
+    // `bucket` is set for a repository in a bucket, and `folder` for one in a folder that the user
+    // has named. Both are empty for a repository in a node's data folder. Despite its name,
+    // `repository.folder()` returns the location inside a bucket.
     let bucket = repository
         .folder(cluster, number)
         .map(|folder| format!("s3:{}/{}", folder.endpoint, folder.path))
@@ -557,8 +566,12 @@ fn service_network(spec: &ServiceSpec, tasks: &[TaskRecord]) -> v1::ServiceNetwo
     }
 }
 
-/// Returns either the files that a restart has left, or the changes that were not applied at all.
-/// They have separate fields, because `disco` 0.2.0 withdraws each upload in `held_files`.
+/// Converts the reports of uploaded file changes that a node has not applied to a service's volume,
+/// because they would overwrite or delete data.
+///
+/// With `are_left`, returns the uploads for which `disco restart` has skipped only the deletions.
+/// Otherwise returns the uploads that were not applied at all. The two kinds need separate fields,
+/// because `disco` 0.2.0 withdraws each upload that the field `held_files` lists.
 fn held_files(reports: Option<&[WithheldFiles]>, are_left: bool) -> Vec<v1::HeldFiles> {
     let all = reports.into_iter().flatten();
     all.filter(|held| (held.restart_limit == Some(RestartLimit::LeavesFiles)) == are_left)
@@ -574,6 +587,7 @@ fn held_files(reports: Option<&[WithheldFiles]>, are_left: bool) -> Vec<v1::Held
 /// node.
 fn service(view: ServiceView, node_info: &BTreeMap<NodeId, (NodeState, String)>) -> v1::Service {
     let ServiceView { record, project_version, desired, tasks, unplaced, condition, ties } = view;
+    // A tie is something, such as a volume, that restricts the service to certain nodes.
     let ties = ties.into_iter().map(|tie| v1::Tie {
         kind: tie.kind.as_str().into(),
         name: tie.name,
@@ -587,6 +601,7 @@ fn service(view: ServiceView, node_info: &BTreeMap<NodeId, (NodeState, String)>)
     let count =
         |state| tasks.iter().filter(|task| task.wanted && task.state == state).count() as u32;
 
+    // If this version is a rollback, its problem is the reason why the preceding update failed.
     let (roll, roll_problem) = match &record.rollout {
         Rollout::InProgress => (Roll::Going, record.rollback_reason.clone().unwrap_or_default()),
         Rollout::Done => (Roll::Done, record.rollback_reason.clone().unwrap_or_default()),
@@ -630,7 +645,8 @@ fn service(view: ServiceView, node_info: &BTreeMap<NodeId, (NodeState, String)>)
         copy_notes: record.backups_before_update().notes(),
         restart_with: record.spec().restart_with.clone().unwrap_or_default(),
         desired,
-        // A running task is healthy unless its node is lost.
+        // Count only healthy tasks. This leaves out the tasks of a lost node, whose last report may
+        // still say that they are running.
         running: tasks
             .iter()
             .filter(|task| {
@@ -651,6 +667,8 @@ fn service(view: ServiceView, node_info: &BTreeMap<NodeId, (NodeState, String)>)
         ties: ties.collect(),
         roll_problem,
         unplaced,
+        // Whether `disco stop` is in effect. `Starting` means that the user has started the service
+        // again, and it only waits for its dependencies.
         stopped: record
             .manual_stop
             .is_some_and(|halt| halt != disco_model::services::halt::ManualStop::Starting),
@@ -682,7 +700,9 @@ fn required_services(spec: &ServiceSpec) -> Vec<String> {
     required.chain(spec.network_owner()).map(str::to_owned).collect()
 }
 
-/// Describes where the service's container may keep data outside any volume.
+/// Lists, for display, the paths at which the service's container may keep data outside any volume.
+/// If an earlier release declared the service, the image's `VOLUME`s were not looked up, so the
+/// list has a general description instead.
 fn data_without_volume(spec: &ServiceSpec) -> Vec<String> {
     match &spec.container {
         Some(container) if container.image_volumes.is_none() => {
@@ -740,7 +760,8 @@ fn task(
         Some(ProcessExit::Unknown) | None => (None, None),
     };
 
-    // Show a port's bind address only if the task has the public port that was declared.
+    // The declared ports whose bind address is shown in `ports_at`. Leave out a port if the task
+    // reports another public port for it than the declared one.
     let declared = specs.get(&record.version).into_iter().flat_map(|spec| &spec.ports);
     let published =
         declared.filter(|port| port.public == record.last_report.ports.get(&port.port).copied());
@@ -759,6 +780,7 @@ fn task(
 
     v1::Task {
         has_run: record.has_run() || record.last_report.exit.is_some(),
+        // The task is in its first start, and has written to a new volume.
         may_be_importing: record.last_report.first_start == Some(FirstStart::Written),
         health: health.into(),
         ports_at: published.filter_map(|port| Some((port.port.into(), port.at.clone()?))).collect(),
@@ -789,8 +811,8 @@ fn task(
     }
 }
 
-/// Converts a plan to protobuf. The field `users` is ignored, because the caller has already turned
-/// it into `changes`.
+/// Converts a plan, the preview of what a deploy would change, to protobuf. The field `users` is
+/// ignored, because the caller has already turned it into `changes`.
 pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
     let ApplyPlan {
         changes,
@@ -837,6 +859,8 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
             backups: summary.backups.into_iter().collect(),
             backups_may_fail: summary.backups_may_fail,
         }),
+        // The `knows_*` fields tell the client which features it can use. `chosen` and `images` are
+        // `None` until the cluster's upgrade to a release with the respective feature is finished.
         knows_compose: true,
         same_as_version,
         moved_tags: moved_tags.into_iter().collect(),
@@ -898,8 +922,8 @@ fn open_ports(ports: BTreeSet<OpenPort>) -> v1::OpenPorts {
     }
 }
 
-/// If `cause` says why the leader cannot connect to the node, records that in the node. Its state
-/// becomes unreachable only if it was ready.
+/// Marks a node to which the leader cannot connect. `cause` says why, and is `None` if the leader
+/// can connect. Only the state `ready` is replaced by `unreachable`; other states stay.
 fn with_reach(node: v1::Node, cause: Option<&String>) -> v1::Node {
     let Some(cause) = cause else { return node };
     let state =
@@ -948,6 +972,9 @@ fn node(
     }
 }
 
+/// Converts the preview of a recovery to protobuf: the managers that are missing, and the end of
+/// this node's Raft log, from which the cluster would continue. `index` is 0, because a preview
+/// writes nothing.
 pub fn recover_reply(view: RecoverView) -> v1::RecoverReply {
     v1::RecoverReply {
         node: view.node.to_string(),

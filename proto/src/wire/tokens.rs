@@ -12,6 +12,7 @@ use disco_model::{
 
 /// Parses a request to create a join token that grants `role`.
 pub fn create(role: Role, create: &v1::TokenCreate) -> WriteOp {
+    // `None` lets a joining node choose any labels.
     let labels = (!create.any_labels).then(|| read_labels(&create.labels));
     WriteOp::TokenCreate { role, ttl_ms: create.ttl_ms, uses: create.uses, labels }
 }
