@@ -31,8 +31,8 @@ const RENEW_BEFORE: Duration = Duration::from_secs(5 * 60);
 /// EC2 refuses a request if the client's clock is wrong by more than five minutes. If the two
 /// clocks differ by less than this constant, the client assumes that a refusal has another reason.
 const SKEW_MIN_SECS: i64 = 4 * 60;
-/// The maximum number of pages that the client reads for one listing. These pages hold ten thousand
-/// items.
+/// The maximum number of pages that the client reads for one listing. At the usual 100 items a
+/// page, that is ten thousand items.
 const PAGES_MAX: u32 = 100;
 
 /// A client for AWS in one region: EC2, IAM, Route 53, the settings of S3 buckets, and a few other
@@ -77,7 +77,9 @@ pub struct Builder {
 
 impl Builder {
     /// Uses this address instead of Amazon's, for example `http://127.0.0.1:5000`. It applies to
-    /// EC2, and also to IAM unless [`Builder::iam_endpoint`] is set.
+    /// EC2, S3, STS and Service Quotas. It also applies to IAM unless [`Builder::iam_endpoint`] is
+    /// set, and to EC2 Instance Connect unless the environment sets an address for that. It does
+    /// not apply to Route 53 or ECR.
     pub fn endpoint(mut self, url: impl Into<String>) -> Builder {
         self.ec2 = Some(url.into());
         self
@@ -140,9 +142,9 @@ impl Builder {
             ));
         }
 
-        // Find the custom endpoints, in the builder or in `AWS_ENDPOINT_URL_<SERVICE>`. The
-        // builder's EC2 endpoint also serves as a fallback. For IAM it comes before the variable,
-        // and for Instance Connect after it.
+        // Find the custom endpoints, in the builder or in `AWS_ENDPOINT_URL_<SERVICE>`. IAM and
+        // Instance Connect can also use the builder's EC2 endpoint: IAM prefers it to its own
+        // variable, whereas Instance Connect prefers its variable.
         let variable = |service| self.environment.endpoint(service).map(str::to_owned);
         let iam = self.iam.or_else(|| self.ec2.clone()).or_else(|| variable("IAM"));
         let instance_connect = variable("EC2_INSTANCE_CONNECT").or_else(|| self.ec2.clone());
@@ -160,8 +162,7 @@ impl Builder {
         let ecr = endpoint::ecr(&self.region, self.environment.endpoint("ECR"));
 
         // Trust the given root certificates, or else the file that `AWS_CA_BUNDLE` names.
-        // `roots_setting` says where they came from, for an `Error::Setting`, which `setting`
-        // builds.
+        // `roots_setting` names their origin, for error messages.
         let (roots_setting, roots) = match (self.roots, self.environment.value("AWS_CA_BUNDLE")) {
             (None, Some(path)) => {
                 let roots_setting = format!("AWS_CA_BUNDLE={path}");
@@ -204,7 +205,8 @@ pub(crate) fn setting(
     Error::Setting { setting, source: source.into() }
 }
 
-/// Why one attempt failed, and the server's time at that moment.
+/// Why one attempt failed, and the time in the answer's `Date` header, if any. That time lets the
+/// client correct a wrong local clock.
 struct Failed {
     error: Error,
     date: Option<SystemTime>,
@@ -319,7 +321,8 @@ impl Client {
         self.shared.clock.since_start().saturating_add(self.time_limit)
     }
 
-    /// Sends a request to EC2 and reads the answer with `read`.
+    /// Sends a request to EC2, and passes the root element of the XML answer to `read`. `repeat`
+    /// says whether the request may be sent again if EC2 may already have carried it out.
     pub(crate) fn ask<V>(
         &self,
         form: &Form,

@@ -41,8 +41,9 @@ type Connected = Result<Option<Box<dyn Transport>>, Error>;
 pub struct HttpConnector {
     tls: RustlsConnector,
     authorities: Option<PathBuf>,
-    /// The hosts that need the installed authorities. The authorities take memory, so they are read
-    /// only after a certificate was rejected. All hosts share one copy.
+    /// The hosts whose certificates Mozilla's list rejects, but the machine's installed authorities
+    /// accept. Those authorities take memory, so they are read only after a certificate was
+    /// rejected. All hosts share one copy.
     private_hosts: Mutex<BTreeMap<String, Arc<InstalledTrust>>>,
     new_watcher: Option<fn() -> SocketWatcher>,
 }
@@ -59,7 +60,8 @@ impl HttpConnector {
         }
     }
 
-    /// Gives each connection a watcher that `new_watcher` makes.
+    /// Calls `new_watcher` for each new connection. The function that it returns is then called
+    /// regularly with the connection's socket, for example to limit its rate.
     #[must_use]
     pub fn watching(self, new_watcher: fn() -> SocketWatcher) -> HttpConnector {
         HttpConnector { new_watcher: Some(new_watcher), ..self }
@@ -187,6 +189,7 @@ fn alternate_families(addresses: &mut [SocketAddr]) {
     }
 }
 
+/// Clones `details`, so that the caller can change the addresses, the timeout or the settings.
 fn copy_of<'a>(details: &ConnectionDetails<'a>) -> ConnectionDetails<'a> {
     let mut addrs = details.resolver.empty();
     details.addrs.iter().for_each(|address| addrs.push(*address));

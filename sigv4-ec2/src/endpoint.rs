@@ -28,8 +28,7 @@ pub(crate) struct Partition {
 
 const AWS: Partition = partition("aws", "amazonaws.com", "iam.amazonaws.com", "us-east-1");
 
-/// Maps the prefix of a region's name to its partition. The order matters, because `us-isob-` also
-/// begins with `us-iso`.
+/// Maps the prefix of a region's name to its partition. All other regions belong to `AWS`.
 const PARTITIONS: [(&str, Partition); 7] = [
     (
         "cn-",
@@ -107,6 +106,8 @@ pub(crate) fn instance_connect(region: &str, custom: Option<&str>) -> Endpoint {
     regional("ec2-instance-connect", region, custom)
 }
 
+/// Returns the endpoint of a service whose host is `<service>.<region>.<domain>`. `custom` replaces
+/// the address, but not the region in the signature.
 pub(crate) fn regional(service: &'static str, region: &str, custom: Option<&str>) -> Endpoint {
     let url = custom.map_or_else(
         || format!("https://{service}.{region}.{}/", Partition::of(region).domain),

@@ -144,9 +144,10 @@ impl Error {
     }
 }
 
-/// Whether the service itself failed. The HTTP status alone does not show this: the service also
-/// answers 500 when it has no machines left, and 503 when it gets too many requests. In these two
-/// cases, the service changed nothing, and the error code says so.
+/// Whether the service failed internally, in which case it may have carried out the request. The
+/// HTTP status alone does not show this: the service also answers 500 when it has no machines left,
+/// and 503 when it gets too many requests. In these two cases, the service changed nothing, and the
+/// error code says so.
 pub(crate) fn is_broken(status: u16, code: &ErrorCode) -> bool {
     (status >= 500 || code.is_server_fault()) && !code.is_throttling() && !code.is_capacity()
 }
@@ -394,7 +395,8 @@ impl ErrorCode {
         )
     }
 
-    /// Whether a wrong clock may be the cause. There are also other possible causes.
+    /// Whether a wrong clock on this machine may have caused the error. These codes have other
+    /// causes too, so the caller must compare the clocks.
     pub(crate) fn may_be_clock(&self) -> bool {
         use ErrorCode::{AuthFailure, RequestExpired, RequestTimeTooSkewed, SignatureDoesNotMatch};
         matches!(self, RequestExpired | RequestTimeTooSkewed | SignatureDoesNotMatch | AuthFailure)

@@ -37,7 +37,8 @@
 //! - If AWS throttles the request, the call retries with randomized, increasing pauses. If an
 //!   answer is lost, the call repeats the request, because a second delivery changes nothing. The
 //!   exceptions are [`Client::allocate_address`], [`Client::attach_volume`] and
-//!   [`Client::detach_volume`]. A repeated launch has the same client token.
+//!   [`Client::detach_volume`], and the advisory lookups `caller` and `ec2_quota`. A repeated
+//!   launch has the same client token, so EC2 does not launch a second machine.
 //! - If this machine's clock is wrong by more than EC2 accepts, the client uses the service's time.
 //! - There are limits on the size of answers and error messages, and on the number of pages. No
 //!   error, `Debug` output or log contains a secret.

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 /// The default time limit for one call with all its repetitions.
 pub(crate) const CALL_TIME_MAX: Duration = Duration::from_secs(30);
+/// The upper bound of the first pause. It doubles with each attempt, up to `LONGEST`.
 const FIRST: Duration = Duration::from_millis(200);
 const LONGEST: Duration = Duration::from_secs(5);
 /// The shortest pause: a random length near zero would be no pause at all.
@@ -50,6 +51,7 @@ pub(crate) fn pause(
     };
 
     // Exponential backoff with full jitter: a random fraction of a limit that doubles each time.
+    // The top 53 bits of `random` give that fraction, because an `f64` has 53 bits of precision.
     let longest_pause = FIRST.saturating_mul(1 << attempt.min(10)).min(LONGEST);
     let pause = longest_pause.mul_f64((random >> 11) as f64 / (1_u64 << 53) as f64).max(SHORTEST);
     (transient && pause < time_left).then_some(pause)

@@ -28,8 +28,8 @@ const STYLE: Style = Style {
 };
 /// The time limit for one attempt. It is enough to transfer 16 MiB at 30 kB a second.
 const ATTEMPT_MAX: Duration = Duration::from_secs(600);
-/// The time limit for one attempt if a watcher may slow it down. It is enough to transfer 32 MiB at
-/// 10 kB a second. A silent server is still given up after ten minutes.
+/// The time limit for one attempt if a `SocketWatcher` may limit its rate. It is enough to transfer
+/// 32 MiB at 10 kB a second. An attempt still fails if the server is silent for ten minutes.
 const WATCHED_ATTEMPT_MAX: Duration = Duration::from_secs(3600);
 /// The pauses between attempts, in seconds. Rate limits count by the minute, so a throttled call
 /// goes through all these pauses. After other failures, a call is retried at most `QUICK_WAITS`
@@ -41,9 +41,9 @@ const QUICK_WAITS: usize = 3;
 const TRANSIENT_CODES: [&str; 4] =
     ["RequestTimeout", "IncompleteBody", "OperationAborted", "InternalError"];
 const THROTTLING_CODES: [&str; 3] = ["SlowDown", "Throttling", "RequestLimitExceeded"];
-/// The number of objects in one page of a list. `TEXT_BYTES_MAX` limits the size of such a page,
-/// and of an error response.
+/// The number of objects in one page of a list.
 const PAGE: u32 = 200;
+/// The most bytes that are read of a page of a list, or of an error response.
 const TEXT_BYTES_MAX: u64 = 1 << 20;
 
 /// A client for one bucket. Its calls block.
@@ -59,7 +59,7 @@ pub struct S3 {
 /// One page of a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Objects {
-    /// Keys and lengths.
+    /// Each object's key, and its size in bytes.
     pub objects: Vec<(String, u64)>,
     /// From [`S3::list_folder`]: the prefixes of deeper keys, each with a `/` at its end.
     pub folders: Vec<String>,
@@ -67,7 +67,7 @@ pub struct Objects {
     pub next: Option<String>,
 }
 
-/// The failed attempts of one call.
+/// Counts the failed attempts of one call, to choose the next pause.
 #[derive(Default)]
 struct Waits {
     all: usize,
@@ -97,8 +97,8 @@ struct Call<'a> {
 struct Body<'a> {
     file: &'a File,
     sha256: &'a str,
-    /// In base64. A bucket with Object Lock refuses an upload without it (Amazon S3 API Reference,
-    /// PutObject).
+    /// The file's MD5 digest in base64. A bucket with Object Lock refuses an upload without it
+    /// (Amazon S3 API Reference, PutObject).
     md5: &'a str,
 }
 
@@ -122,7 +122,9 @@ impl S3 {
         }
     }
 
-    /// Gives each connection a watcher that `new_watcher` makes.
+    /// Calls `new_watcher` for each new connection. The function that it returns is then called
+    /// regularly with the connection's socket, for example to limit its rate. Each attempt gets a
+    /// longer time limit, because it may be slowed down.
     #[must_use]
     pub fn watching(self, new_watcher: fn() -> SocketWatcher) -> S3 {
         let connector = HttpConnector::new(None).watching(new_watcher);
@@ -170,8 +172,8 @@ impl S3 {
         }
     }
 
-    /// Lists objects whose keys begin with `prefix`. `page`: [`Objects::next`] of the previous
-    /// page.
+    /// Returns one page of the objects whose keys begin with `prefix`. `page` is `None` for the
+    /// first page, and otherwise [`Objects::next`] of the previous page.
     ///
     /// # Errors
     /// As for `put`, or the answer is not a list.

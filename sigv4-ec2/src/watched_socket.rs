@@ -1,4 +1,5 @@
-//! A TCP connection for ureq that shows its socket to a [`SocketWatcher`].
+//! A TCP connection for ureq that regularly passes its socket to a callback (a [`SocketWatcher`]),
+//! which can, for example, limit the socket's rate.
 //!
 //! ureq's own connection hides its socket. This one also interrupts a waiting read or write several
 //! times a second, so the watcher needs no thread.

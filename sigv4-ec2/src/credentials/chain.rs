@@ -22,8 +22,8 @@ use std::{
 /// Credentials that the `aws` command gave to another chain are reused only if they stay valid for
 /// this long.
 const REUSED_FOR: Duration = Duration::from_secs(5 * 60);
-/// Variables that count only if the profile has no credentials. CloudShell and ECS set one of the
-/// last two.
+/// Variables that point to credentials which only the `aws` command can fetch. They are checked
+/// only if the profile has no credentials. CloudShell and ECS set one of the last two.
 const FALLBACK_VARIABLES: [&str; 3] = [
     "AWS_CREDENTIAL_FILE",
     "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",

@@ -1,8 +1,9 @@
 //! Gets credentials from the `aws` command: `aws configure export-credentials`, which exists since
 //! version 2.9.
 //!
-//! Roles, single sign-on and the other indirect ways each have their own protocol, cache and
-//! prompts. The command knows them all, and its answer is by definition what it would use itself.
+//! Roles, single sign-on and the other indirect sources of credentials each have their own
+//! protocol, cache and prompts. The command supports them all, so this crate need not, and gets the
+//! same credentials as the user's own `aws` commands.
 
 use super::{Credentials, CredentialsError, environment::Environment};
 use crate::time::parse_with_offset;
@@ -14,12 +15,14 @@ use std::{
 };
 
 /// The newest answer of the command, with the environment and profile that it is for. It is cached
-/// because one process creates many clients, and the command is slow and may ask for a code.
+/// because one process creates many clients, and the command is slow and may prompt for an MFA
+/// code.
 static NEWEST: Mutex<Option<(Environment, Option<String>, Credentials)>> = Mutex::new(None);
 
-/// Gets credentials from the `aws` command, or reuses its last answer if that is still valid at
-/// `reuse_until`. `profile` is the argument of `--profile`. `setting` names what makes the command
-/// necessary, for errors.
+/// Gets credentials from the `aws` command. Reuses its last answer if that is for the same
+/// environment and profile, and is still valid at `reuse_until`; `None` forces a new run. `profile`
+/// is the argument of `--profile`. `setting` names the configuration that makes the command
+/// necessary, for error messages.
 pub(super) fn credentials(
     environment: &Environment,
     profile: Option<&str>,
@@ -55,8 +58,8 @@ fn run(
         .args(profile.map(|name| format!("--profile={name}")));
     environment.pass_to(&mut command);
 
-    // There is no time limit, because the command may ask a person for a code. It does that on
-    // /dev/tty.
+    // There is no time limit, because the command may prompt for an MFA code. It does that on
+    // /dev/tty, so it needs no standard input.
     let output = match command.env("AWS_CLI_AUTO_PROMPT", "off").stdin(Stdio::null()).output() {
         Err(error) if error.kind() == ErrorKind::NotFound => return Err(missing()),
         output => output.map_err(|error| failed(error.to_string()))?,
@@ -76,8 +79,8 @@ fn run(
             .join(" ")
         {
             stderr if stderr.is_empty() => failed(output.status.to_string()),
-            // An old version does not know the subcommand. Its exit code for that has other
-            // meanings too.
+            // An old version does not know the subcommand. Recognize that by the message, because
+            // the exit code is also used for other errors.
             stderr if stderr.to_lowercase().contains("invalid choice") => missing(),
             stderr => failed(format!("{stderr:.1000}")),
         },

@@ -115,7 +115,8 @@ impl Imds {
         Ok(cached.insert((token, now)).0.clone())
     }
 
-    /// Sends a request, and repeats it once if the service is busy.
+    /// Sends a request, and repeats it once after a short pause if the answer has a 5xx status, as
+    /// when the service is busy. `path` is only for error messages.
     fn unless_busy(
         &self,
         path: &str,
@@ -143,6 +144,7 @@ impl Imds {
             .map_err(|source| self.wrong(path, source))
     }
 
+    /// Builds the error for a failed request for `path`.
     fn wrong(
         &self,
         path: &str,

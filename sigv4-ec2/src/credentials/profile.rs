@@ -1,7 +1,7 @@
 //! Profiles: `~/.aws/config` and `~/.aws/credentials`, as `aws configure` writes them.
 //!
-//! The rules are those of botocore, which the `aws` command uses. A setting that is overlooked here
-//! could mean acting with other rights.
+//! The rules are those of botocore, which the `aws` command uses. Overlooking a setting such as
+//! `role_arn` would make this client act as a different identity than that command.
 
 use super::{Credentials, CredentialsError, environment::Environment};
 use std::{
@@ -31,7 +31,8 @@ pub(super) struct Profile {
 /// Where credentials come from.
 pub(super) enum CredentialsOrigin {
     Keys(Credentials),
-    /// From the `aws` command, because of this setting.
+    /// The `aws` command must provide them. The value names the setting that requires this, for
+    /// error messages.
     Command(String),
 }
 

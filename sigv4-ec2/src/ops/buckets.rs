@@ -82,8 +82,8 @@ impl Client {
             return Err(Error::Parameter { action, reason: "S3 has no dry run".to_owned() });
         }
 
-        // Accept only plain bucket names. S3 has its own rules for the signature of a path, but for
-        // such a name they agree with the rules of the other services.
+        // Accept only plain bucket names. `call` signs the path by the rules of the other services,
+        // and S3's own rules give the same signature only if the path needs no encoding.
         if bucket.len() < 3
             || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))
         {

@@ -17,7 +17,7 @@ pub struct InstanceType {
     pub architectures: Vec<Architecture>,
     /// The number of processors visible to the operating system.
     pub cpus: u32,
-    /// MiB.
+    /// Its memory in MiB.
     pub memory_mib: u64,
     /// Whether it can be a spot instance.
     pub has_spot: bool,

@@ -89,8 +89,8 @@ impl Client {
         form.put("VolumeId", id);
         form.put("InstanceId", instance);
         form.put("Device", device);
-        // Do not retry: someone else may change the attachment in between, so the caller must check
-        // the volume's state first.
+        // Do not repeat the request after a lost answer: someone else may change the attachment in
+        // between, so the caller must check the volume's state first.
         self.tell(&form, Idempotency::NotIdempotent)
     }
 
