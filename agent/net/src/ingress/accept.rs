@@ -34,8 +34,8 @@ const ACCEPT_RETRY_DELAY_MS: u64 = 100;
 /// If a visitor sends nothing for this long, the kernel checks whether the connection still exists
 /// (TCP keepalive).
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
-/// The kernel closes a connection whose visitor accepts no data for this long. A stalled connection
-/// holds capacity here, and a worker in the task that serves it.
+/// The kernel closes a connection whose visitor accepts no data for this long. Otherwise a stalled
+/// connection would keep using memory here, and occupy a worker of the application that serves it.
 const STALLED_MS: u32 = 15 * 60_000;
 
 /// Sets the options that connections inherit from their listener.

@@ -40,7 +40,7 @@ const ATTEMPTS_MAX: usize = 3;
 pub(super) enum UpstreamError {
     /// No task accepts a connection.
     NoTask,
-    /// `discod links` carries as many connections as it can.
+    /// `discod links`, the proxy through which tasks are reached, is at its connection limit.
     ProxyFull,
     /// This process has run out of file descriptors.
     OutOfFileDescriptors,
@@ -57,7 +57,8 @@ pub(super) enum UpstreamError {
     VisitorGone,
 }
 
-/// A request whose answer has begun.
+/// A request whose response head has arrived from the task. The response body, and possibly the
+/// rest of the request body, remain to be forwarded.
 pub(super) struct UpstreamCall {
     pub body: BodySource,
     lease: LeasedConnection,

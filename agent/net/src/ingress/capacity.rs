@@ -14,6 +14,7 @@ use std::{
     rc::Rc,
 };
 
+/// An amount of memory and a number of file descriptors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ResourceCost {
     pub bytes: usize,
@@ -121,7 +122,8 @@ pub(super) struct IngressCapacity {
     optional_buffer_usage: [UsageCounter; 2],
     services: RefCell<BTreeMap<String, UsageCounter>>,
     addresses: RefCell<BTreeMap<SourceNetwork, UsageCounter>>,
-    /// What buffers hold beyond their own allowance.
+    /// How far the I/O buffers exceed their separate budget (`extra_bytes`). The excess counts
+    /// towards the node's limit.
     pub excess_bytes: Cell<usize>,
     /// The number of refusals for each kind of `VisitorLimit`.
     refused: Cell<[u64; 4]>,
@@ -149,8 +151,8 @@ impl IngressCapacity {
         }
     }
 
-    /// Returns the separate memory budget for large buffers. Each kind of [`OptionalBuffer`] also
-    /// has a budget of this size.
+    /// Returns the memory budget for the large I/O buffers of all connections, which comes on top
+    /// of what permits reserve. Each kind of [`OptionalBuffer`] also has a budget of this size.
     pub(super) fn extra_bytes(&self) -> usize {
         self.max.bytes / 8
     }
@@ -347,8 +349,9 @@ impl CapacityPermit {
         self.accounts.iter().flatten().for_each(|account| account.set(account.get().plus(more)));
     }
 
-    /// Charges this connection's permit to the service of `request` as well. Only the connection's
-    /// first request has this effect.
+    /// Charges this permit, which belongs to a connection, to the service that the permit `request`
+    /// is charged to. A connection's service is unknown until its first request, so later calls
+    /// have no effect.
     pub(super) fn charge_to_service_of(&mut self, request: &CapacityPermit) {
         if let (None, Some(service)) = (&self.accounts[1], &request.accounts[1]) {
             service.set(service.get().plus(self.reserved));

@@ -28,20 +28,23 @@ use std::{
 
 /// The time for a request's head, from its first byte on.
 const HEAD_TIMEOUT_MS: u64 = 30_000;
-/// How long a connection may be idle. A proxy in front gets longer, because the proxy must close
-/// first, or it may send a request just as we close. AWS's load balancers close after 60 s,
-/// Cloudflare after 900 s.
+/// How long a connection may be idle. A connection from a trusted proxy gets longer, because that
+/// proxy must be the one to close it: otherwise it may send a request just as this process closes.
+/// AWS's load balancers close after 60 s, Cloudflare after 900 s.
 pub(super) const IDLE_MS: u64 = 75_000;
 const IDLE_MS_OF_PROXY: u64 = 960_000;
 const IDLE_MS_WHEN_RETIRED: u64 = 30_000;
 const IDLE_MS_WHEN_NEARLY_FULL: u64 = 5_000;
-/// How long requests may still arrive after GOAWAY, and the rest of an upload after its answer.
+/// With HTTP/2, how long to wait for further requests after sending GOAWAY, and for the rest of an
+/// upload after its response has been sent.
 const GRACE_PERIOD_MS: u64 = 2_000;
-/// A connection's price includes a head of this size.
+/// The memory that is reserved for each connection covers a request head of up to this size.
 const SMALL_HEAD_BYTES: usize = 4096;
-/// Less than the connection's wide window, so that one stream cannot block the others.
+/// The HTTP/2 flow-control window of one stream. It is smaller than the widened window of the whole
+/// connection (`OptionalBuffer::WideWindow`), so that one stream cannot block the others.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-/// A connection gets the wide window once this much has arrived since its last request with a body.
+/// An HTTP/2 connection's flow-control window is widened once this much has arrived since its
+/// latest request with a body began.
 const SMALL_UPLOAD_BYTES: usize = 32 << 10;
 
 /// Returns how long this connection may be idle before it is closed.
@@ -233,8 +236,8 @@ pub(super) async fn serve_http2(context: &Rc<ConnectionContext>, wire: &Rc<WireS
                 return timer.poll(cx, deadline_ms(GRACE_PERIOD_MS));
             }
             if !context.should_close() {
-                // A window cannot shrink again. Close such a connection early, to free the memory
-                // for the next upload.
+                // A widened flow-control window cannot shrink again. So close a connection that has
+                // one early, to free its memory for the next upload.
                 let timeout_ms = if memory.wide_window.is_some() {
                     IDLE_MS_WHEN_NEARLY_FULL
                 } else {

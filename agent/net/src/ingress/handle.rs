@@ -76,12 +76,14 @@ impl Ingress {
         }
     }
 
-    /// Replaces the table.
+    /// Sets the routes and certificates that the ingress process is to serve. They are sent in the
+    /// background, and the process is started if it is needed.
     pub fn set(&self, table: IngressTable) {
         self.supervisor.set(table);
     }
 
-    /// Returns when the process has answered, or at once if none is needed.
+    /// Checks that the ingress process is alive. Succeeds at once if the node needs no such
+    /// process.
     ///
     /// # Errors
     /// The process is not running.
@@ -89,6 +91,7 @@ impl Ingress {
         self.supervisor.ping().await
     }
 
+    /// Returns the addresses at which the ingress listens, and its current problem, if any.
     pub fn facts(&self) -> IngressStatus {
         self.supervisor.role.facts().clone()
     }

@@ -17,8 +17,8 @@ use std::{
 
 pub(super) struct Links {
     stream: RefCell<Option<Rc<Async<UnixStream>>>>,
-    /// Lets one request at a time create its sockets, so that waiting requests hold none in a
-    /// burst.
+    /// Lets one request at a time create its socket pair and send it to `discod links`. In a burst,
+    /// the requests that wait for this lock use no file descriptors yet.
     request_lock: Mutex<()>,
     lost: (Sender<()>, Receiver<()>),
 }

@@ -17,8 +17,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// When a page sends its own `Authorization: Bearer`, the browser leaves out the password. This
-/// cookie proves the login then.
+/// The cookie that proves an earlier login. It is needed when a page's script sends its own
+/// `Authorization: Bearer` header, because the browser then leaves out the password.
 pub(super) const COOKIE: &str = "disco_login";
 /// The maximum number of failed attempts from one address within `PERIOD`. Once the limit is
 /// reached, even the right password is refused until the period is over.
@@ -42,8 +42,8 @@ pub(super) enum LoginVerdict {
 pub(super) struct Logins {
     /// For each address, the number of failed attempts and the time of the first failure.
     failed_attempts: RefCell<BTreeMap<SourceNetwork, (u32, Instant)>>,
-    /// The most recent proofs whose passwords matched a hash, each with the matching `user hash`
-    /// line.
+    /// A cache of the logins that have recently matched a password hash, newest first. Each entry
+    /// has the login's proof (an HMAC, see `proof`), and the `user hash` line that it matched.
     verified: RefCell<VecDeque<(Vec<u8>, Vec<u8>)>>,
     /// Lets one hash be computed at a time. So hashing uses at most one processor, and the requests
     /// that a browser sends together need only one hash.

@@ -43,17 +43,18 @@ use std::{
 pub(super) struct ConnectionContext {
     pub shared: Rc<IngressState>,
     pub peer: ClientPeer,
-    /// The peer's address, written once for all requests.
+    /// `peer.address` as text, so that it is not formatted again for each request.
     pub address: Box<str>,
     pub permit: RefCell<CapacityPermit>,
     /// Set when a request was refused for lack of capacity. The connection should then close, to
-    /// free its own share.
+    /// free the memory and the file descriptor that it uses.
     pub must_close: Cell<bool>,
 }
 
 /// A request that has a route.
 ///
-/// Requests are handled by these rules:
+/// The ingress handles requests by the rules below. Names such as `timeout`, `down` and `auth` are
+/// options of the route.
 ///
 /// - `X-Forwarded-*` headers that the ingress does not set are forwarded only from a trusted proxy.
 /// - While two versions serve a name, a `GET` or `HEAD` without a body that gets 404 is retried
@@ -230,7 +231,8 @@ impl RoutedRequest<'_> {
         )
         .await;
 
-        // A sticky visitor stays with the first task, even if the other version's task answers.
+        // Remember this task for the sticky cookie. The visitor is to stay with it, even if the
+        // retry below is answered by a task of another version.
         let first_task = self.record.task;
 
         // During an update, retry a 404 on a task of the other version.

@@ -33,7 +33,7 @@ use std::{
 /// 8555, 8.3).
 const ACME_CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 const TOKEN_BYTES_MAX: usize = 128;
-/// A year, which stands for no limit.
+/// The default idle timeout of gRPC calls: a year, which stands for no limit.
 const GRPC_IDLE_TIMEOUT_MS: u64 = 365 * DAY_MS;
 
 /// The other end of a connection.
@@ -280,8 +280,9 @@ impl RouteMatch {
             .for_each(|(name, value)| request.fields.set(name, value));
     }
 
-    /// Returns the task's port and the protocol to speak there. An upgrade uses HTTP/1, because
-    /// HTTP/2 has no upgrades. Over TLS, only gRPC uses HTTP/2.
+    /// Returns the task's port and the protocol to speak there. A request that upgrades its
+    /// connection, as for a WebSocket, uses HTTP/1, because HTTP/2 has no `Upgrade` header. If the
+    /// task speaks TLS, only gRPC requests use HTTP/2.
     pub(super) fn upstream_port(&self, fields: &HeaderFields, is_upgrade: bool) -> UpstreamPort {
         let (is_secure, is_http2) = match self.options().protocol {
             TaskProtocol::Http => (false, false),
@@ -396,7 +397,8 @@ fn has_parent_segment(path: &str) -> bool {
 
 /// Returns whether a server might resolve `path` to `prefix` or something below it.
 fn may_lead_to(path: &str, prefix: &str) -> bool {
-    // Tomcat drops what follows `;` before it decodes.
+    // Tomcat drops what follows `;` in a segment before it percent-decodes the path. So test the
+    // path without those parts too.
     let bare =
         path.split('/').filter_map(|part| part.split(';').next()).collect::<Vec<_>>().join("/");
     has_parent_segment(path)

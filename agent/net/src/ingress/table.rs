@@ -35,12 +35,16 @@ pub(super) struct RoutingTable {
     /// The host whose routes apply when a request names an IP address instead of a host name.
     default_host: Option<String>,
     certificates: BTreeMap<String, Arc<CertifiedKey>>,
+    /// The thumbprint of the ACME account's key, for answering HTTP-01 challenges.
     pub thumbprint: String,
     pub trusted_proxies: Option<Vec<AddressRange>>,
+    /// The address range of the cluster's containers (`network_range`).
     pub network: Option<AddressRange>,
     /// The hosts for which the cluster orders certificates. `None` counts as all hosts.
     acme_hosts: Option<Vec<String>>,
-    /// For each service, its routes that protect only a part of a host.
+    /// For each service, its routes that restrict access to only a part of a host, such as
+    /// `/admin`. Requests on the service's other routes are checked, so that they cannot bypass
+    /// these.
     guards: BTreeMap<String, Vec<Arc<IngressRoute>>>,
 }
 

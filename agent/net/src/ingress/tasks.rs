@@ -39,7 +39,8 @@ const IDLE_TIMEOUT_MS: u64 = 1_500;
 /// A connection of this age is not reused. It may lead through another node's `discod links`, which
 /// after an upgrade cannot exit until the connection closes.
 const CONNECTION_AGE_MAX_MS: u64 = 20_000;
-/// How long a request waits for a task that is not being replaced, for example after a crash.
+/// How long a failed connection to a service is retried, for example after its task has crashed.
+/// The wait for a task that is being replaced is not counted.
 pub(super) const CONNECT_RETRY_TIMEOUT_MS: u64 = 5_000;
 const RETRY_DELAY_MS: u64 = 100;
 
@@ -52,7 +53,8 @@ pub(super) struct UpstreamChoice<'a> {
     pub preferred_task: Option<TaskNumber>,
     /// The server name for the TLS handshake.
     pub host: &'a str,
-    /// The timeout for getting a connection.
+    /// The route's timeout. A request waits this long, but at least `HOLD_MS`, for a task that is
+    /// being replaced or woken.
     pub timeout_ms: u64,
     /// The timeout for the start of the response, and for each pause in the upload.
     pub idle_timeout_ms: u64,
@@ -109,7 +111,8 @@ pub(super) struct UpstreamPool {
     /// For each service: the round-robin position at which the search for a task starts, and the
     /// pools.
     services: RefCell<BTreeMap<String, (usize, Pools)>>,
-    /// See `IngressTable::awaiting_task`.
+    /// The services and ports that have no task, because an update or a restart is replacing it.
+    /// Their requests wait. Copied from `IngressTable::awaiting_task`.
     pub ports_being_replaced: RefCell<Vec<(String, u16)>>,
 }
 
@@ -300,7 +303,7 @@ impl UpstreamConnection {
 
         let drive = poll_fn(move |cx| {
             let ended = connection.poll(cx).map(drop);
-            // If this fails, so does the next read.
+            // Ignore a write error, because the next read fails too.
             let _ = wire.poll_flush(cx);
             ended
         });

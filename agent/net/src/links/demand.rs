@@ -40,14 +40,14 @@ struct TaskUsage {
     last_maintenance: Instant,
     /// The state that the daemon last reported, and since when the task is in that kind of state.
     reported_state: Option<(SleepState, Instant)>,
-    /// The number of the last demand that named the task as idle. Cleared when the daemon answers a
-    /// later demand.
+    /// The number of the last demand that named the task as idle. While this is set, the daemon may
+    /// stop the task at any moment. Cleared when the daemon answers a later demand.
     listed_idle_in_demand: Option<u64>,
 }
 
 impl TaskUsage {
-    /// Returns when the task becomes idle, or `None` if it is in use, not awake, or has no idle
-    /// time.
+    /// Returns when the task becomes idle, or `None` if it is in use, is not awake, or has no idle
+    /// timeout because it must stay awake.
     fn idle_at(&self) -> Option<Instant> {
         let after = self.idle_timeout?;
         if self.uses != 0 || !matches!(self.reported_state, Some((SleepState::Awake { .. }, _))) {
@@ -155,7 +155,9 @@ impl DemandTracker {
         }
     }
 
-    /// Returns the task's state and since when it holds, or `None` if the state is uncertain now.
+    /// Returns the state that the daemon last reported for the task, and since when the task has
+    /// been in it. Returns `None` if there is no report, or if the task was listed as idle, so that
+    /// the daemon may be stopping it now.
     pub(super) fn state_of(&self, task: TaskNumber) -> Option<&(SleepState, Instant)> {
         self.usage_by_task
             .get(&task)

@@ -13,13 +13,14 @@ use std::{
 /// How long a successor tries to open all ports before it takes over with some still missing. A
 /// task may not have started yet, for example.
 const OPEN_PORTS_TIMEOUT: Duration = Duration::from_secs(2);
-/// For this long after it got ready, a successor may lack the carriers that other nodes have
-/// offered to its predecessor.
+/// For this long after it becomes ready, a successor still counts as taking over. Nodes behind NAT
+/// must connect to it before it can reach them, and may still be connected only to its predecessor.
 pub(super) const TAKEOVER_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct ProcessHandOver {
-    /// When this process was made a successor, and later when it got ready.
+    /// `None` unless this process is a successor. Until it is ready, the time at which the takeover
+    /// began. Afterwards, the time at which it became ready.
     since: Cell<Option<Instant>>,
     is_ready: Cell<bool>,
     /// The predecessor's listening sockets that this process has not used yet.
@@ -76,7 +77,8 @@ impl ProcessHandOver {
             .is_some_and(|since| !self.is_ready() || since.elapsed() < TAKEOVER_GRACE_PERIOD)
     }
 
-    /// Remembers a socket for a successor, as long as it is open.
+    /// Records a listening socket, so that it can be passed to a successor, and returns it in an
+    /// `Rc`. The record does not keep the socket open.
     pub(super) fn register_listener<S: AsFd + 'static>(&self, listener: S) -> Rc<S> {
         let listener = Rc::new(listener);
         let mut open = self.open.borrow_mut();

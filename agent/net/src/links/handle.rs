@@ -56,7 +56,8 @@ impl Links {
         }
     }
 
-    /// Replaces the table.
+    /// Sets the configuration of `discod links`. It is sent in the background, and the process is
+    /// started if it is needed.
     pub fn set(&self, table: LinkTable) {
         self.supervisor.set(table);
     }
@@ -109,7 +110,7 @@ impl Links {
         }
     }
 
-    /// Returns when the process has answered, or at once if none is needed.
+    /// Checks that `discod links` is alive. Succeeds at once if the node needs no such process.
     ///
     /// # Errors
     /// The process is not running.

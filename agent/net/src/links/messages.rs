@@ -111,7 +111,7 @@ pub enum UpstreamReply {
     Full,
 }
 
-/// What the process must do.
+/// The configuration of `discod links`: this node's identity, and the table of links.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct LinksSettings {
     #[n(0)]

@@ -13,9 +13,10 @@
 //! accepts no incoming connections, it opens carriers for the other nodes in advance (`offers`).
 //! Two such nodes reach each other through a third node (`join`).
 //!
-//! All that is the proxy. Containers with an address need it only for services that packets cannot
-//! reach. The kernel routes their packets in the node's `switch`, and `routing` moves those for
-//! other nodes over `lanes`. `name_server` is their name server.
+//! Those modules form the TCP proxy. A container that has an address in the cluster's network needs
+//! the proxy only for services that routed packets cannot reach. Otherwise the kernel routes its
+//! packets in a network namespace of the node, the `switch`, and `routing` sends those for other
+//! nodes through TLS tunnels (`lanes`). `name_server` answers the containers' DNS queries.
 //!
 //! One link may use seven eighths of the proxy's connections that other links leave free, and
 //! outside clients at most half; further clients go to a task on their own node, if there is one.

@@ -28,7 +28,8 @@ use std::{
 /// may be open.
 const PENDING_MAX: usize = 1024;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Questions wait in the socket during a burst, and while this process restarts.
+/// The size of the UDP socket's receive buffer. Queries wait there during a burst, and while this
+/// process restarts.
 const SOCKET_BYTES: usize = 1 << 20;
 
 enum Decision {

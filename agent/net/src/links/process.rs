@@ -207,7 +207,8 @@ async fn serve(
             }
             Message::IngressRequests => return Box::pin(visits::serve(shared, stream)).await,
             Message::LegacyDnsQuery { task, question } => {
-                // The relay asks again if the connection closes.
+                // If the task is not in the table yet, close the connection without an answer. The
+                // relay then asks again.
                 if !has_address(&shared, task) {
                     return Ok(());
                 }

@@ -78,8 +78,9 @@ async fn send_demands(shared: &Rc<LinksState>, mut stream: &Async<UnixStream>) -
     Ok(())
 }
 
-/// Wakes a dependency again and again, so that it never becomes idle. Nothing has to be undone if
-/// this node fails.
+/// A background job that repeatedly wakes a service on which a local task depends, so that the
+/// service never becomes idle. If this node fails, the waking simply stops, and nothing has to be
+/// undone.
 struct KeepAwake {
     /// Whether the first attempt is over. A failed attempt counts too: a site without its cache is
     /// better than no site.

@@ -19,11 +19,12 @@ use std::{
     time::Duration,
 };
 
-/// The limits of the pause before the next connection.
+/// The shortest and the longest pause before reconnecting to `discod links`.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// Exists only while the node has tasks with `sleep`.
+/// Sends the tasks' sleep states to `discod links`. Dropping it ends the exchange. It exists only
+/// while the node has tasks with the `sleep` option.
 pub struct SleepHandle {
     status_sender: Sender<SleepStatus>,
     _talking: Task<()>,

@@ -38,7 +38,8 @@ pub(super) const CARRIER_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// interval.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long to wait while other connections take the offered carriers.
+/// The longest total wait for an offered carrier, if offers keep arriving but other connections
+/// take them first.
 const OFFER_WAIT_MAX: Duration = Duration::from_secs(60);
 /// For this long after a connection to a node has failed, that node's tasks are tried last.
 const AVOID_DURATION: Duration = Duration::from_secs(5);

@@ -38,8 +38,9 @@ const SOCKET_BATCH_SIZE: u8 = 32;
 pub(super) const RUNNER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Switch {
-    /// The table that the runner has applied, or that took effect while the runner was away. At
-    /// rest, this is the newest table.
+    /// The configuration by which packets are routed now. It lags behind the newest one only while
+    /// the runner is being asked to apply that, and catches up even if the runner refuses or does
+    /// not answer.
     pub applied: RefCell<Rc<LinksSettings>>,
     pub address_owners: RefCell<AddressOwners>,
     /// Whether an attempt to have the runner configure the switch has finished, even with an error.
@@ -51,11 +52,12 @@ pub(super) struct Switch {
     pub conntrack_count: RefCell<Option<File>>,
     pub lanes: RefCell<BTreeMap<NodeId, Lanes>>,
     pub held_packets: RefCell<Vec<HeldPacket>>,
-    /// See `SwitchOrder::nodes`.
+    /// The IP addresses that the nodes' host names resolve to, for the switch's firewall.
     pub node_addresses: RefCell<Vec<AddressRange>>,
     /// The buffer that all lanes share. It is allocated on demand, and freed every few seconds.
     pub buffer: RefCell<Vec<u8>>,
-    /// Unused sockets in the switch: for services, and for visitors.
+    /// Two pools of unconnected sockets in the switch: the first for connections from services, the
+    /// second for clients outside the cluster.
     pub sockets: RefCell<[Vec<OwnedFd>; 2]>,
     socket_request_lock: Mutex<()>,
     changes: (Sender<()>, Receiver<()>),

@@ -46,9 +46,10 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
 
 struct Client {
     shared: Rc<LinksState>,
-    /// The async tasks that serve the descriptors.
+    /// The async tasks that serve the switch's DNS sockets, its proxy listener and its TUN device.
     serving: Vec<Task<()>>,
-    /// See `divert_proxied`.
+    /// During an upgrade, the async task that takes new connections away from the old process. See
+    /// `divert_proxied`.
     diverting: Option<Task<()>>,
     /// The pause before the next attempt. `None` means to wait for the next change.
     retry_delay: Option<Duration>,

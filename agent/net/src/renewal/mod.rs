@@ -36,7 +36,8 @@ use std::{
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a predecessor gets to accept the connections that wait at a socket which only it has.
+/// Before a replaced process is told to close its ports, it gets this long to accept the
+/// connections that are queued at any listening socket which its successor does not share.
 const BACKLOG_DRAIN_DELAY: Duration = Duration::from_millis(250);
 /// How long to wait after a renewal has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -487,8 +488,9 @@ fn all_sockets(files: ProcessFiles<'_>) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Retires the process that was started to replace the current one, if there is one, unless it runs
-/// `desired_program`.
+/// Gives up an unfinished upgrade. If a successor is running beside the current process, and does
+/// not run `desired_program`, files it as a predecessor. `upgrade_outdated` then retires it like
+/// any replaced process.
 async fn dismiss_successor(files: ProcessFiles<'_>, desired_program: Option<&str>) {
     if let Ok(next) = query_process_info(files.role, &files.next()).await
         && desired_program != Some(next.program.as_str())

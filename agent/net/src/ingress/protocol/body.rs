@@ -267,8 +267,11 @@ impl BodyPump {
         }
     }
 
-    /// Waits until the receiver disconnects. With HTTP/1, a disconnect counts only if
-    /// `is_all_read`, which means that everything from the receiver has been read.
+    /// Waits until the receiver of this body disconnects.
+    ///
+    /// With HTTP/1, the socket is watched only if `is_all_read` says that everything which the
+    /// receiver has sent has been read. Until then, its upload may still be on its way although it
+    /// has closed its side.
     pub(crate) fn poll_disconnected(
         &mut self,
         cx: &mut Context<'_>,

@@ -3,9 +3,11 @@
 use crate::ingress::wire::buffer::Buffer;
 use std::iter;
 
-/// Each line begins with the lengths of its name and its value.
+/// In the buffer, each header line begins with this many bytes, which hold the lengths of its name
+/// and its value.
 const LENGTHS_BYTES: usize = 8;
-/// Further names in `Connection` are ignored, because each is compared with all lines.
+/// How many of the header names that `Connection` lists are removed. The rest are ignored to bound
+/// the work, because each name is compared with every header line.
 const CONNECTION_OPTIONS_MAX: usize = 16;
 
 #[derive(Debug, Default)]
@@ -139,7 +141,7 @@ impl From<&[httparse::Header<'_>]> for HeaderFields {
     fn from(headers: &[httparse::Header<'_>]) -> HeaderFields {
         let mut fields = HeaderFields::default();
         for header in headers {
-            // A folded line (RFC 9112, 5.2).
+            // Join a value that is folded over several lines (RFC 9112, 5.2).
             if header.value.contains(&b'\n') {
                 let parts: Vec<&[u8]> =
                     header.value.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).collect();

@@ -5,7 +5,7 @@ use crate::ingress::wire::buffer::Buffer;
 use httparse::Status;
 use std::io::{self, ErrorKind};
 
-/// The limit for a chunk's first line, and for all trailers.
+/// The size limit for the line that gives a chunk's size, and for all trailers together.
 const LINES_BYTES_MAX: usize = 16 * 1024;
 const TRAILERS_MAX: usize = 100;
 

@@ -12,9 +12,10 @@ use std::{
     mem,
 };
 
-/// A shorter answer fits into one packet anyway.
+/// A shorter response is not compressed, because it fits into one packet anyway.
 const BYTES_MIN: u64 = 1024;
-/// One thread serves all visitors, and higher levels gain little for much time.
+/// A low compression level: one thread serves all visitors, and higher levels take much more time
+/// for little gain.
 const LEVEL: u32 = 2;
 
 /// Returns whether the request's `Accept-Encoding` allows gzip.

@@ -39,8 +39,8 @@ pub(crate) enum BodyLength {
 pub(crate) enum HeadError {
     TooLarge,
     Malformed,
-    /// Another program could disagree about where the body ends, which allows request smuggling
-    /// (RFC 9112, 6.1 and 11.2).
+    /// The headers leave doubt about where the body ends. If the next server decided differently, a
+    /// request could be smuggled past this proxy (RFC 9112, 6.1 and 11.2).
     AmbiguousEnd,
 }
 

@@ -16,7 +16,8 @@ use std::{
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A stream gets its next piece only when fewer bytes than this are still unsent.
+/// The size of each HTTP/2 stream's send buffer. The next piece of a body is passed to h2 only when
+/// fewer bytes than this are still unsent.
 pub(crate) const UNSENT_BYTES: usize = 1024;
 /// h2 counts 256 bytes for each small frame that waits, and closes the connection above this total.
 /// A gRPC stream can have thousands of such frames in one window.

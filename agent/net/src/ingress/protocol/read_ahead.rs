@@ -1,6 +1,6 @@
 //! Reads a request body of unknown length ahead, so that it can be forwarded with `Content-Length`.
 //!
-//! Django and other WSGI applications take a request without that header for one without a body.
+//! Django and other WSGI applications treat a request without that header as having no body.
 //!
 //! The header is added if the upload ends within 1 s and has at most 8 MiB. The upload stays
 //! chunked if it has trailers, if the ingress is short of buffers, and with gRPC, `Upgrade` or
@@ -18,7 +18,8 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-/// A request's cost includes a buffer of this size, so a body this small needs no spare memory.
+/// The memory that is reserved for each request covers a buffer of this size. So a body this small
+/// is read ahead even when the buffers have no memory to spare.
 const SMALL_BODY_BYTES: usize = PIECE_BYTES[2];
 
 /// Reads `source` until it ends, and returns the length of the body. Afterwards `source` still

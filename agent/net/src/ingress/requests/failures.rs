@@ -12,15 +12,16 @@ use disco_model::base::{
     },
 };
 
-/// A site has recovered after this many good answers and `FAILING_SITE_AFTER_MS` without new
-/// evidence.
+/// A site has recovered once it has given this many good answers, and `FAILING_SITE_AFTER_MS` has
+/// passed, since the last failure that counted towards `FailureRun::evidence`.
 const RECOVERY_ANSWERS: u64 = 5;
 /// A reported site has also recovered when its share of failures falls below this. The distance to
 /// `FAILING_SITE_PERCENT` keeps a site from alternating between the two states.
 const RECOVERY_PERCENT: u64 = 50;
 /// The counts are halved this often, so that recent requests outweigh a long outage.
 const HALF_LIFE_MS: u64 = 60_000;
-/// Fewer failures are not halved, because one request would then change the share too much.
+/// The counts are halved only if there are at least this many failures. With smaller counts, one
+/// request would change the failure rate too much.
 const HALVED_FROM: u64 = 16;
 
 /// What the answer to a request says about a site.
@@ -74,6 +75,8 @@ pub(super) struct FailureRun {
     front_page_failures: u64,
     /// The fingerprint of the path that failed last.
     last_path: Option<u64>,
+    /// The failures that count towards reporting the site. Consecutive failures of one path count
+    /// once, except on the front page.
     evidence: u64,
     last_evidence_ms: u64,
     /// Successes and maintenance pages since `last_evidence_ms`.

@@ -7,7 +7,7 @@ use disco_model::base::duration::MINUTE_MS;
 use minicbor::{Decode, Encode};
 use std::mem;
 
-/// How many failing paths are counted at a time. A path that has more than one in this many of a
+/// How many failing paths are counted at a time. A path that causes more than 1/`PATHS_MAX` of a
 /// minute's failures is always among them.
 const PATHS_MAX: usize = 16;
 

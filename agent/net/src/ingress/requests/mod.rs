@@ -55,8 +55,8 @@ pub struct RequestRecord {
     /// `None`: no task of the cluster has answered.
     #[n(5)]
     pub task: Option<TaskNumber>,
-    /// The visitor's address. This and the next two are missing if the process is of an earlier
-    /// release.
+    /// The visitor's address. `address`, `host` and `bytes` are `None` if the record comes from an
+    /// ingress process of an earlier release.
     #[n(6)]
     pub address: Option<String>,
     #[n(7)]
@@ -86,7 +86,8 @@ pub struct RequestFilter {
     pub newest: u32,
 }
 
-/// One page of the wanted requests, oldest first. The daemon asks again to get the next page.
+/// One page of the requests that match a filter, oldest first. The daemon asks again to get the
+/// next page.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct RequestPage {
     #[n(0)]
@@ -95,7 +96,7 @@ pub struct RequestPage {
     /// the daemon asked.
     #[n(1)]
     pub missed: u64,
-    /// More wanted requests follow after this batch.
+    /// Whether more requests that match the filter follow after this page.
     #[n(2)]
     pub has_more: bool,
     /// Set if requests that the filter may have selected were evicted: the time of the oldest

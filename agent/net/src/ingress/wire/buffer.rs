@@ -17,7 +17,8 @@ const FREE_BYTES_PER_SIZE: usize = 256 * 1024;
 /// The sizes of a read. Each is a little below a block size, so that a piece still fits into the
 /// block together with its HTTP and TLS framing.
 pub(crate) const PIECE_BYTES: [usize; 3] = [63 * 1024, 15 * 1024, 3 * 1024];
-/// The largest pieces are read only while fewer bytes than this wait.
+/// The largest size in `PIECE_BYTES` is used only while all buffers together hold at most this much
+/// memory.
 const FEW_BYTES: usize = 4 << 20;
 
 struct Blocks {
@@ -42,8 +43,8 @@ pub(crate) fn excess_bytes() -> usize {
     BLOCKS.with_borrow(|blocks| blocks.held_bytes.saturating_sub(blocks.allowed_bytes))
 }
 
-/// Returns whether the buffers use less than half of their allowance. Only then may bytes be held
-/// back that could be sent on.
+/// Returns whether the buffers use less than half of their allowance. Only then may a request body
+/// be buffered to find its length, instead of being forwarded at once.
 pub(crate) fn has_spare_memory() -> bool {
     BLOCKS.with_borrow(|blocks| blocks.held_bytes < blocks.allowed_bytes / 2)
 }

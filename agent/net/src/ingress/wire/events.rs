@@ -174,7 +174,8 @@ struct LoopWaker {
 impl Wake for LoopWaker {
     fn wake(self: Arc<LoopWaker>) {
         if self.state.swap(NOTIFIED, SeqCst) == ASLEEP {
-            // Each write is an edge, so nobody needs to read the counter.
+            // The eventfd is edge-triggered, so each write wakes epoll, and its counter never has
+            // to be read.
             let _ = rustix::io::write(&self.file, &1_u64.to_ne_bytes());
         }
     }
@@ -229,11 +230,15 @@ pub(crate) async fn pause(ms: u64) {
 /// What epoll and the latest system calls have revealed about one socket.
 #[derive(Default)]
 struct Readiness {
+    /// Whether a read would find nothing.
     is_empty: Cell<bool>,
+    /// Whether a write would block.
     is_full: Cell<bool>,
+    /// Whether the peer has closed its side, or the connection is broken.
     has_ended: Cell<bool>,
     /// Whether the socket is registered for `EPOLLOUT`.
     watches_writability: Cell<bool>,
+    /// The number of reads since the socket last had an event or yielded.
     reads: Cell<u8>,
     waker: RefCell<Option<Waker>>,
 }

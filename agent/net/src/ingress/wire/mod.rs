@@ -45,6 +45,7 @@ pub(super) struct WireStream {
     /// because many servers send none.
     has_ended: Cell<bool>,
     pub received_bytes: Cell<usize>,
+    /// Set by `reset_when_closed`, so that `close` skips the orderly shutdown.
     is_broken: Cell<bool>,
 }
 

@@ -23,13 +23,16 @@ pub(in crate::links) const QUESTION_BYTES_MAX: u16 = 4096;
 const HEADER_BYTES: usize = 12;
 /// The size of an A record whose name is a pointer to the question.
 const RECORD_BYTES: usize = 16;
-/// For how long, and for how many names, we assume that a client is walking its `search` list.
+/// After an empty AAAA answer for a cluster name, a client's resolver may retry the name with each
+/// of its `search` domains. These limits say for how long, and for how many names at a time, such
+/// retries are recognized.
 const SEARCHES_FOR: Duration = Duration::from_secs(1);
 const SEARCHES_MAX: usize = 32;
 
 /// How a task reaches other tasks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::links) enum NetworkAccess {
+    /// Directly, by routed IP packets.
     Packets,
     /// Only through the proxy, because the task's node lacks root or a TUN device.
     Proxy,

@@ -21,11 +21,11 @@ use std::{
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 const PORT: u16 = 53;
-/// Docker's choice for a machine that names no server.
+/// The servers to use if resolv.conf names none. Docker falls back to the same ones.
 const FALLBACK: [&str; 4] = ["8.8.8.8", "8.8.4.4", "2001:4860:4860::8888", "2001:4860:4860::8844"];
 /// How long to wait for any server. Clients give up after 5 s.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
-/// After this long, the next server is asked too.
+/// If a server has not answered after this long, the next server is asked too.
 const HEAD_START: Duration = Duration::from_secs(1);
 
 /// A file's inode, and the time of its last change.
@@ -158,7 +158,7 @@ pub(in crate::links) async fn ask<S: Copy, F: Future<Output = io::Result<Vec<u8>
     with_timeout(QUERY_TIMEOUT, first_useful).await.ok().or(refusal)
 }
 
-/// Asks a server from the network of the node.
+/// Sends a DNS query to `server` from the node's own network namespace, and returns the response.
 pub(in crate::links) async fn ask_from_node(
     server: SocketAddr,
     question: &[u8],

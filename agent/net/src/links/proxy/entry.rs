@@ -37,8 +37,9 @@ use std::{
 /// How long to look for a task that answers.
 const FIND_TASK_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Send keepalive packets after this idle time. Without them, the kernel would forget a redirected
-/// connection after five idle days (`nf_conntrack_tcp_timeout_established`).
+/// Send keepalive packets after this idle time. Firewall rules redirect a caller's connection to
+/// this proxy, and the kernel would forget that redirection after five idle days
+/// (`nf_conntrack_tcp_timeout_established`).
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(3600);
 /// The keepalive time and interval for an outside client's connection to a task on another node. A
 /// client that only reads would otherwise never learn that the node is gone.

@@ -218,7 +218,8 @@ pub(in crate::links) async fn wake(
             Some(port) if sleeper.is_container => {
                 awake_guard.until_awake(Some(port)).await.map(drop)
             }
-            // Only a connection shows whether a program in the node's network listens.
+            // The task is not a container, but a program in the node's network. The only way to
+            // learn whether it listens is to connect to it.
             Some(port) => {
                 let request = OpenRequest {
                     calling_service: target.clone(),

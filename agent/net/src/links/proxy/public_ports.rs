@@ -28,7 +28,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How often to ask for a port's holder. The runner must read all of /proc to find it.
+/// How long to remember which program occupies a port. To find that program, the runner must read
+/// all of /proc.
 const HOLDER_CACHE_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
@@ -230,7 +231,9 @@ fn is_withdrawn(
     }
 }
 
-/// Returns the address at which to open the port, or `None` if this node must not open it.
+/// Returns the address at which to open the public `port`, or `None` if this node must not open it.
+/// `usual` is the node's default listening address, and `port.at` is the address that the user has
+/// chosen for the port, if any.
 fn listen_address(port: &PublishedPort, usual: IpAddr) -> Option<IpAddr> {
     match &port.at {
         None => Some(usual),

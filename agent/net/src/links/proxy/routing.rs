@@ -28,7 +28,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Room for the largest packet twice: as it is, and encrypted.
+/// The size of the buffer that all lanes share. It fits the largest packet twice: in plain form,
+/// and encrypted.
 const BUFFER_BYTES: usize = 2 * PACKET_BYTES_MAX + 4096;
 /// After reading this much from the device, let other work have its turn. A packet counts as at
 /// least `PACKET_COST` bytes.
@@ -37,9 +38,11 @@ const PACKET_COST: usize = 1024;
 /// The number of the lane to open when any lane will do.
 const FIRST_LANE: u8 = 0;
 
-/// How many bytes of packets from each node may be held until the next table.
+/// Packets that the current table cannot route are held until the next table arrives. This limits
+/// their total size for each sending node.
 const HELD_BYTES_MAX: usize = 128 * 1024;
-/// The pause after a lane failed to open: if no lane to that node is open, and if others are.
+/// The pause after a lane has failed to open. `RETRY_DELAY_WITH_OPEN_LANES` applies instead while
+/// another lane to the same node is open.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const RETRY_DELAY_WITH_OPEN_LANES: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -21,8 +21,9 @@ use std::{
     rc::Rc,
 };
 
-/// How many connections to one service may be opened at a time. The rest of a burst waits here,
-/// where no time limit runs, and not at the runner or in the backlog of a task.
+/// How many connections to one service may be opened at a time. The rest of a burst waits in this
+/// process, before its connect timeout starts, instead of at the runner or in the listen backlog of
+/// a task.
 const CONCURRENT_CONNECTS_MAX: usize = 64;
 
 /// Serves the ingress process's requests for connections to tasks. Each [`UpstreamRequest`] comes

@@ -64,7 +64,8 @@ pub(in crate::links) struct Carrier {
     is_drained: Cell<bool>,
     /// Encrypted bytes that the socket did not take yet.
     unsent: RefCell<Vec<u8>>,
-    /// Messages that arrived together with the last message of the previous connection.
+    /// Messages that arrived in the same read as the last one that a caller of `receive` wanted.
+    /// The next call delivers them.
     queued_messages: RefCell<VecDeque<Vec<u8>>>,
 }
 

@@ -26,11 +26,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 #[derive(Default)]
 pub(in crate::links) struct Dialer(RefCell<BTreeMap<NodeId, Weak<Queue>>>);
 
-/// The state shared by all attempts to reach one node. Each node has its own turns, so that a dead
-/// node does not delay the others.
+/// The state shared by all attempts to reach one node. Each node has its own queue, so that a dead
+/// node does not delay connections to the others.
 struct Queue {
     permits: Semaphore,
-    /// Held while waiting for a turn. The semaphore alone lets newcomers pass those that wait.
+    /// Held while waiting for a permit. With the semaphore alone, new callers could overtake those
+    /// that are already waiting.
     first_in_line: Mutex<()>,
     /// Counts the successful attempts.
     success_count: Cell<u64>,

@@ -35,7 +35,8 @@ pub(in crate::links) struct Keys {
 }
 
 impl Keys {
-    /// `folder`: the daemon's data dir.
+    /// Creates the state for TLS handshakes. The key and the certificates are read later, on first
+    /// use, from `folder`, the daemon's data directory.
     pub(in crate::links) fn new(folder: &Path) -> Keys {
         Keys {
             incoming_handshakes: Semaphore::new(HANDSHAKES_MAX),

@@ -28,9 +28,11 @@ const BATCH_BYTES: usize = 16 * 1024;
 /// download does not displace them.
 const UNSENT_BYTES_MAX: usize = 64 * 1024;
 const UNSENT_SMALL_BYTES_MAX: usize = 256 * 1024;
-/// How much may wait in the kernel. All flows of the lane wait behind it.
+/// How many unsent bytes the kernel may queue for a lane's socket. The queue is kept short, because
+/// new packets of all flows in the lane must wait behind it.
 const KERNEL_UNSENT_BYTES: i32 = 256 * 1024;
-/// How much may wait for the first lane: the SYNs of 7,000 connections.
+/// How many bytes of packets may be queued until the first lane to a node opens. This is enough for
+/// the SYNs of 7,000 connections.
 const WAITING_BYTES_MAX: usize = 512 * 1024;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// When a lane times out, the lanes that have received nothing for this long are closed too.
@@ -39,12 +41,13 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(in crate::links) struct Lane {
     pub carrier: Rc<Carrier>,
     pub number: u8,
-    /// See `packets::split`.
+    /// The start of a received packet whose rest has not arrived yet.
     pub partial_packet: RefCell<Vec<u8>>,
     pub last_received: Cell<Instant>,
     last_written: Cell<Instant>,
     batch: RefCell<Vec<u8>>,
-    /// The results of the writes that [`Lane::keep_writing`] must complete.
+    /// A channel that wakes [`Lane::keep_writing`] when a write has failed, or has left bytes that
+    /// the socket did not accept.
     incomplete: (Sender<io::Result<()>>, Receiver<io::Result<()>>),
 }
 

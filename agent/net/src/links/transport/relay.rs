@@ -25,8 +25,9 @@ use std::{
 /// After this many pieces, other connections get their turn.
 const CHUNKS_PER_YIELD: u32 = 8;
 
-/// What one direction has copied. A small message costs no system call but its read, its write and
-/// one wait.
+/// Counts what one direction has copied, to decide when to wait for the receiver and when to yield.
+/// The receiver is checked only after a full chunk, which saves a system call for each small
+/// message.
 #[derive(Default)]
 struct Backpressure {
     chunks_since_yield: u32,
