@@ -1,8 +1,9 @@
 //! What to type instead of the commands and flags of Docker, Compose, Heroku and Fly that `disco`
 //! does not have.
 
-/// The habits, separated by `,`, and their hint. A flag or operand follows its command. `a:*`
-/// stands for Heroku's other commands of the topic `a`.
+/// Pairs of what users of other tools may type, with alternatives separated by `,`, and the hint to
+/// show. A flag or operand follows its command, as in `up --dry-run`. An entry like `apps:*`
+/// matches all Heroku commands that begin with `apps:` and have no entry of their own.
 const HINTS: &[(&str, &str)] = &[
     ("compose,stack,container", "leave this word out: `disco up`, `disco ps`, `disco down`"),
     ("docker", "leave this word out: `disco up`, `disco ps`; or use `disco add docker run …`"),

@@ -16,8 +16,8 @@ To run it on a server, with HTTPS (docs/start/server.md):
   disco init --host admin@203.0.113.10 --public shop.example.org
   disco up    # installs Disco there over SSH; `disco --local up` still means this machine";
 
-/// Each group's title, and the first words of its commands. The last group also gets the commands
-/// that none names.
+/// The sections of the help: each has a title, and the first words of its commands. The last
+/// section gets all commands that are not listed here.
 const GROUPS: [(&str, &[&str]); 7] = [
     (
         "Every day",

@@ -41,18 +41,19 @@ pub struct GlobalFlags {
     pub compose: ComposeFlags,
 }
 
-/// Compose's flags before the command. They hold for one call (`folder/call.rs`).
+/// The flags that select and adjust Compose files, such as `-f` before the command. They apply only
+/// to this invocation (`folder/call.rs`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ComposeFlags {
     pub files: Vec<String>,
     pub env_files: Vec<String>,
     pub name: Option<String>,
     pub adjustments: CommandOverrides,
-    /// Whether "all services" are only those of `files`.
+    /// Whether the command leaves alone the services that `files` do not declare.
     pub spares_orphans: bool,
-    /// See `VersionScope::shared`.
+    /// `--share`: the volumes, paths and host names that staging and production may share.
     pub shared: Vec<String>,
-    /// The paths that are uploaded with what a local run has written there.
+    /// `--send-files`: the paths to upload even if a local run has written to them.
     pub sent_files: Vec<String>,
 }
 
@@ -63,7 +64,8 @@ impl ComposeFlags {
         !self.files.is_empty() || !self.env_files.is_empty() || self.name.is_some()
     }
 
-    /// Adds the flags that stand after the command.
+    /// Appends the Compose files and env files that are named after the command, as in `disco up -f
+    /// FILE`.
     pub fn add(&mut self, files: &table::ComposeFiles) {
         self.files.extend(
             [&files.first]
@@ -115,7 +117,8 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
     parse_noting_secrets(arguments, &mut Redactor::new())
 }
 
-/// Returns what the table expects for the operand or the flag's value with this name.
+/// Tells the redactor what kind of value belongs in an operand or flag, given its placeholder
+/// `name` in the help text, such as `FILE`.
 fn expected_for(name: &str) -> Expected {
     match name.trim_end_matches("...") {
         "FILE" | "COMPOSE_FILE" | "PATH" | "DIR" | "D" | "FOLDER" | "BINARY" => Expected::Path,

@@ -16,7 +16,8 @@ const COLUMNS_MAX: usize = 120;
 /// A command with more flags shows them in groups.
 const UNGROUPED_MAX: usize = 8;
 
-/// The flags that none of these names come first.
+/// The groups in which a command's flags are shown: each has a title, and flag names separated by
+/// spaces. Flags that are in no group are shown first.
 const FLAG_GROUPS: [(&str, &str); 8] = [
     ("Files and variables", "file env-file profile share send-files send-var remove-var eject"),
     ("Containers", "force-recreate no-recreate renew-anon-volumes scale"),
@@ -28,7 +29,7 @@ const FLAG_GROUPS: [(&str, &str); 8] = [
     ("Output", "no-log-prefix times timestamps no-color"),
 ];
 
-/// The first words that are no command by themselves.
+/// The summaries of command groups like `node`, which have no row of their own in the table.
 const FAMILIES: &[(&str, &str)] = &[
     ("project", "list, fetch and remove the cluster's projects"),
     ("hook", "list and run the hooks of cluster.js"),

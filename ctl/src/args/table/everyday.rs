@@ -61,7 +61,7 @@ pub struct PortArgs {
     pub service: String,
     pub port: u16,
     pub protocol: String,
-    /// Which of its tasks, from 1.
+    /// Selects one of the service's tasks, counted from 1.
     pub index: usize,
 }
 
@@ -75,7 +75,7 @@ pub enum Pull {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UpArgs {
-    /// `first` is empty without `-f`.
+    /// The Compose files and env files. `files.first` is empty unless `-f` is given.
     pub files: ComposeFiles,
     pub services: Vec<String>,
     pub detach: bool,
@@ -90,7 +90,7 @@ pub struct UpArgs {
     pub removes_orphans: bool,
     pub scale: Vec<(String, u32)>,
     pub exit_code_from: Option<String>,
-    /// It ends when a service does.
+    /// `--abort-on-container-exit`: stop the services and exit as soon as one of them exits.
     pub aborts: bool,
     pub timeout: Option<Duration>,
     pub watches: bool,
@@ -99,7 +99,9 @@ pub struct UpArgs {
 }
 
 impl UpArgs {
-    /// A move starts a whole stack as Docker has run it, and then ends.
+    /// Whether these flags can be combined with `--from-docker`. That moves a whole stack as it
+    /// runs in Docker and then exits, so it cannot select services, build, pull, watch, or wait for
+    /// a service to exit.
     pub fn fits_a_move(&self) -> bool {
         self.services.is_empty()
             && self.exit_code_from.is_none()
@@ -240,7 +242,8 @@ const SSH: Flag = valued(
     "for a move from or to Docker: the SSH login for Docker's machine, if hosts.js has none",
 );
 
-/// `switch`: the flag that asks for the move.
+/// Parses the flags for moving a stack from or to Docker. They are an error without `switch`, the
+/// flag that requests the move (`from-docker` or `to-docker`).
 fn docker_args(w: &ParsedArguments, switch: &str) -> Result<DockerArgs, Failure> {
     let [project, node, login] =
         ["docker-project", "node", "ssh"].map(|flag| w.value(flag).map(str::to_owned));

@@ -15,7 +15,7 @@ use crate::terminal::message::Failure;
 pub struct NodeImage {
     pub volunteer: bool,
     pub oci: bool,
-    /// `None`: that of this machine.
+    /// The nodes' CPU architecture. `None` means that of this machine.
     pub architecture: Option<String>,
     /// `--provider` was given. It has no effect, but scripts may pass it.
     pub names_provider: bool,
@@ -25,7 +25,7 @@ pub struct NodeImage {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostArgs {
     pub provider: String,
-    /// `None`: the example of the provider says what the machines are.
+    /// The server's SSH address. If `None`, the provider's example files describe the machines.
     pub host: Option<String>,
     pub host_key: Option<String>,
     pub public: Option<String>,
@@ -38,7 +38,7 @@ pub struct RestoreArgs {
     pub source: String,
     pub endpoint: Option<String>,
     pub region: Option<String>,
-    /// The beginning of an id, or a name.
+    /// Selects the cluster to restore, by its name or the beginning of its id.
     pub cluster: Option<String>,
     /// Take the last daily cluster backup up to this time, instead of the newest one.
     pub at: Option<Since>,
@@ -472,7 +472,8 @@ pub(super) fn version(text: &str) -> Result<u32, Failure> {
     })
 }
 
-/// Words after `disco backup` that ask for a listing. As file names, they would set the passphrase.
+/// Words that make `disco backup WORD` list the backups of volumes. Otherwise the word would be
+/// taken as a file name, and `disco backup list` would set the backup passphrase.
 const LISTING_WORDS: [&str; 10] =
     ["list", "ls", "ps", "show", "status", "info", "history", "log", "copies", "snapshots"];
 

@@ -14,7 +14,7 @@ pub enum ImageCommand {
         stale: bool,
     },
     Rm(String),
-    /// `all`: pushed images go too.
+    /// `all`: also remove the unused images that were pushed, and not only those that were built.
     Prune {
         all: bool,
         yes: bool,

@@ -64,7 +64,7 @@ pub enum InstanceCommand {
     Ls {
         stale: bool,
     },
-    /// Without `ids`: all.
+    /// Replaces the instances `ids`, or all instances if the list is empty.
     Replace {
         ids: Vec<String>,
         yes: bool,

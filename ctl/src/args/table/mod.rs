@@ -62,7 +62,8 @@ pub enum Command {
         eject: bool,
     },
     /// Adds the services of a Compose file to cluster.js. `eject`: declare them in JavaScript
-    /// instead of importing the file. `docker_run`: a line that stands for the file.
+    /// instead of importing the file. `docker_run`: the words of a `docker run` command to use
+    /// instead of a file.
     Add {
         files: ComposeFiles,
         docker_run: Vec<String>,
@@ -126,9 +127,10 @@ pub enum Command {
     Project(ProjectCommand),
     Service(ServiceCommand),
     Logs(LogsArgs),
-    /// The logs of these services, or else of all in the project. `service` is empty.
+    /// The logs of these services, or of all in the project if the list is empty.
+    /// `LogsArgs::service` is unused.
     LogsOfMany(Vec<String>, LogsArgs),
-    /// `service` is empty.
+    /// `disco logs --build`. `LogsArgs::service` is unused.
     BuildLogs(LogsArgs),
     Deploy {
         request: Option<DeployRequest>,
@@ -143,7 +145,8 @@ pub enum Command {
     },
     /// `None`: the node on this machine.
     NodeId(Option<String>),
-    /// `listen`: serve the metrics at this address.
+    /// `listen`: serve the metrics at this address. `health`: answer gRPC health checks at this
+    /// one.
     Metrics {
         listen: Option<SocketAddr>,
         health: Option<SocketAddr>,
@@ -164,12 +167,13 @@ pub enum Command {
         to: String,
         options: CopyOptions,
     },
-    /// `backup`: `None` for the volume itself, here and below.
+    /// `backup`: the backup to export, or `None` for the volume itself.
     Export {
         name: String,
         to: String,
         backup: Option<BackupChoice>,
     },
+    // `backup`: the backup whose files to list, or `None` for the volume itself.
     ListFiles {
         name: String,
         path: String,
@@ -195,9 +199,10 @@ pub struct ComposeFiles {
     /// The other files. `None`: there was no `-f`.
     pub merge: Option<Vec<String>>,
     pub env_files: Vec<String>,
-    /// See `ReadOptions::binds_ports_to_localhost`. `disco up` sets it for a node on this machine.
+    /// Whether published ports without an address are bound to 127.0.0.1 instead of all addresses.
+    /// `disco up` sets this for a node on this machine.
     pub at_localhost: bool,
-    /// `COMPOSE_FILE` in `.env` names them.
+    /// Whether the files were selected by the variable `COMPOSE_FILE` in `.env`.
     pub is_of_env_file: bool,
 }
 
@@ -338,7 +343,7 @@ pub const GLOBAL: &[Flag] = &[
     switch("verbose", "on a terminal, keep each step and the full names, as in a pipe"),
 ];
 
-/// The flags of Compose that stand before the command, and hold for that call.
+/// The flags of Compose that come before the command, and apply only to that invocation.
 pub const COMPOSE: &[Flag] = &[
     folder::FILE,
     folder::ENV_FILE,

@@ -21,7 +21,7 @@ pub enum HookCommand {
 pub struct FetchArgs {
     /// `None`: the folder's project.
     pub name: Option<String>,
-    /// `None`: the one in force.
+    /// The version to fetch. `None` means the deployed one.
     pub version: Option<u32>,
     pub to: Option<String>,
     pub yes: bool,

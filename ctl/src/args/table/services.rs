@@ -36,7 +36,7 @@ pub struct CopyOptions {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExecArgs {
     pub task: String,
-    /// Empty: a shell.
+    /// The program to run, and its arguments. If empty, a shell is started.
     pub command: Vec<String>,
     /// The program gets a terminal if `disco` itself runs in one.
     pub terminal: bool,
@@ -51,7 +51,7 @@ pub struct ExecArgs {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunArgs {
     pub service: String,
-    /// Empty: the service's own.
+    /// The program to run, and its arguments. If empty, the service's command is used.
     pub command: Vec<String>,
     /// The program gets a terminal if `disco` itself runs in one.
     pub terminal: bool,
@@ -64,7 +64,7 @@ pub struct RunArgs {
 /// How the task of `disco run` differs from those of its service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunChanges {
-    /// As in `ExecArgs`.
+    /// Environment variables, each as `NAME=VALUE` or as a name alone.
     pub env: Vec<String>,
     pub user: Option<String>,
     pub workdir: Option<String>,

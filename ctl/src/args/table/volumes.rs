@@ -19,7 +19,8 @@ pub enum VolumeCommand {
     Inspect {
         name: String,
     },
-    /// `from`: a folder, or `docker:` and the name of a Docker volume.
+    /// `from`: a folder, `docker:VOLUME`, `ebs:DISK_ID`, or `-` for a tar archive on standard
+    /// input.
     Import {
         name: String,
         from: String,
@@ -61,7 +62,8 @@ pub enum VolumeCommand {
         node: String,
         yes: bool,
     },
-    /// `disco volume restore --from`: replaces the volume's data with the files of a local folder.
+    /// `disco volume restore --from`: replaces the volume's data with the files of a local folder,
+    /// a Docker volume or an EBS disk.
     Refill {
         name: String,
         from: String,
@@ -97,7 +99,8 @@ impl BackupChoice {
         Ok(BackupChoice { at, snapshot })
     }
 
-    /// `None`: no flag asks for a backup.
+    /// Returns the backup that `--backup`, `--at` or `--snapshot` selects, or `None` if none of
+    /// these flags is given.
     fn if_asked(w: &ParsedArguments) -> Result<Option<BackupChoice>, Failure> {
         let choice = BackupChoice::parse(w)?;
         Ok((w.switch("backup") || choice != BackupChoice::default()).then_some(choice))
