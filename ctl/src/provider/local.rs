@@ -311,7 +311,8 @@ async fn scale(
     }
 }
 
-/// Ends the processes that still use the former path of this folder.
+/// If the project folder has been moved, stops the instances that still use its old path. The
+/// caller starts them again.
 fn stop_instances_at_old_path(project: &mut Project) -> Result<(), Failure> {
     for id in LocalProvider::moved_instances(&project.context.disco()) {
         project.progress.line(format!("this folder was moved, so instance {id} restarts"));

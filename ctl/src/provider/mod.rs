@@ -92,8 +92,8 @@ pub fn port_changes_or_warning(
         .unwrap_or_else(|failure| warned(out, &failure))
 }
 
-/// Makes the ports that services request reachable from any address, closes all other ports, and
-/// prints the changes.
+/// Opens the ports of public services to all addresses in the provider's firewall, closes those
+/// that no service needs any more, and prints the changes.
 pub fn change_ports(context: &Context, out: Out, ports: Option<&v1::OpenPorts>) {
     ports::change(backend_of_folder(context), context, ports, |line| out.say(line));
 }
@@ -127,7 +127,8 @@ pub fn disk_change_or_warning(
     })
 }
 
-/// Lets the nodes create and move the wanted disks, and no larger ones. Prints the change.
+/// Sets the nodes' cloud permissions so that they can create and move the disks that the volumes
+/// need (`wanted`), but no larger ones. Prints the change.
 pub fn permit_disks(context: &Context, out: Out, wanted: v1::WantedDisks) {
     disks::permit(backend_of_folder(context), context, wanted, |line| out.say(line));
 }

@@ -24,7 +24,7 @@ use disco_provider::{
 use sigv4_ec2::{Environment, Error, ErrorCode};
 use std::{collections::BTreeMap, time::Duration};
 
-/// The time limit of a call that only advises.
+/// The time limit for an AWS request whose answer is optional, such as a quota check.
 pub(super) const ADVICE_MAX: Duration = Duration::from_secs(5);
 pub(super) const OWN_NETWORK: &str = "specify a network with `AwsProvider.init({ …, vpc: \
                                       \"vpc-…\", subnet: \"subnet-…\" })`, or run `aws ec2 \

@@ -4,8 +4,8 @@ use super::{AwsRecord, failed, host, provider};
 use crate::{project::Project, terminal::message::Failure};
 use disco_model::machines::instance::parameter as shared;
 
-/// `cluster.attach_ip()`: a public address that stays the same. The address points to the first
-/// machine until the leader reassigns it.
+/// Implements `cluster.attach_ip()`: gives the cluster a fixed public IP address, and returns it.
+/// The address points to the first machine until the leader reassigns it.
 pub fn attach_ip(project: &mut Project) -> Result<String, Failure> {
     project.begin("attach_ip")?;
     let outcome = attach(project);

@@ -53,8 +53,9 @@ pub fn repair(context: &Context, status: &v1::Status) -> Result<Vec<String>, Fai
     Ok([lines(repaired_drift), fixed_problems].concat())
 }
 
-/// Whether the cluster's launch parameters differ from this folder's in a value that the nodes'
-/// role names. That happens after a bootstrap from another folder.
+/// Whether the cluster launches machines with another image, instance type or disk size than this
+/// folder's `record` has. That happens after a bootstrap from another folder. It matters because
+/// the nodes' IAM policy allows only one value for each of the three.
 pub(super) fn launches_other_machines(status: &v1::Status, record: &AwsRecord) -> bool {
     [parameter::IMAGE, parameter::INSTANCE_TYPE, parameter::DISK].into_iter().any(|name| {
         status.launch.get(name).is_some_and(|value| Some(value) != record.parameters.get(name))

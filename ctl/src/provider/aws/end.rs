@@ -86,15 +86,15 @@ fn still_used(record: &AwsRecord, foreign_users: &[String]) -> Failure {
     }
 }
 
-/// Whether the nodes may ever have been allowed to create disks. `disco` does not know the past of
-/// the user's own role, or of a cluster that it has taken over.
+/// Whether the nodes may ever have been allowed to create disks. Assumes so if the role's history
+/// is unknown, because the user has supplied the role, or this folder has taken over the cluster.
 fn may_have_disks(context: &Context, aws: &AwsProvider) -> Result<bool, Failure> {
     let record = AwsRecord::read(context)?;
     if record.had_disks || record.role.is_some() || record.keeps_role || record.taking_over {
         return Ok(true);
     }
-    // Another folder may have given the permissions. Store the answer for a later run, which may
-    // find no role.
+    // Another project folder may have granted the permission, so check the role itself. Store the
+    // answer, because a repeated `disco destroy` may find the role already deleted.
     let Ok(limit) = aws.disk_limit() else { return Ok(true) };
     Ok(AwsRecord::change(context, |record| record.had_disks = limit > 0)?.had_disks)
 }

@@ -170,7 +170,8 @@ pub(super) async fn launch(
     }
 }
 
-/// Whether EC2 has definitely refused a launch, and knows no earlier one with its token.
+/// Whether `error` proves that no instance was launched: EC2 has definitely refused the request,
+/// and not because an earlier launch has used the same idempotency token.
 fn launched_nothing(error: &sigv4_ec2::Error) -> bool {
     matches!(error, sigv4_ec2::Error::Api { action: "RunInstances", .. })
         && !error.is_ambiguous()

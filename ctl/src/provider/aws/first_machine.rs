@@ -43,8 +43,9 @@ pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     project.end(STEP, outcome, |()| String::new())
 }
 
-/// Allows the machine that runs `disco` to connect to port 22. If that machine's address cannot be
-/// determined, allows all addresses that are permitted to reach the nodes. Returns the addresses.
+/// Opens port 22 of the security `group` to the user's computer, without printing anything. If that
+/// computer's address cannot be determined, opens it to the ranges in the option `allow`. Returns
+/// the admitted address ranges.
 pub fn open_silently(
     aws: &AwsProvider,
     record: &AwsRecord,

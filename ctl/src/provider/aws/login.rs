@@ -21,7 +21,8 @@ use std::{path::PathBuf, time::Duration};
 /// How long the SSH server may take to answer. The port was opened a moment ago, and the machine
 /// may still be booting.
 const ANSWER_MAX: Duration = Duration::from_secs(90);
-/// How long a booting machine may turn all users away. A key that was sent is valid for a minute.
+/// How long to retry the login, which a booting machine may drop. This is less than the minute for
+/// which EC2 Instance Connect keeps a key valid.
 const LOGIN_MAX: Duration = Duration::from_secs(40);
 /// The file in `.disco/` that holds the private key during the login.
 const KEY_FILE: &str = "login.key";

@@ -426,6 +426,8 @@ impl ProviderBackend for Aws {
     }
 }
 
+/// Admits the user's current address to the nodes' port, and starts the stopped instances in
+/// `round`. The address may have changed since the cluster last ran.
 async fn start_again(project: &mut Project, round: &[InstanceObservation]) -> Result<(), Failure> {
     access::let_us_in(project).await?;
     start(project, round).await
@@ -627,6 +629,7 @@ fn zones(
     (zones.len() > 1).then(|| zones.join(","))
 }
 
+/// Reads the kind of machine from `args`, the arguments of `start_instance()` in client.js.
 fn machine_choice(args: &Value) -> MachineChoice {
     let text = |name: &str| args.get(name).and_then(Value::as_str).map(str::to_owned);
     MachineChoice {
@@ -675,7 +678,7 @@ async fn scale(
     Ok(reply)
 }
 
-/// Waits before the next look at AWS. The pauses grow with the time since `started`.
+/// Sleeps before AWS is polled again. The pauses grow with the time since `started`.
 async fn pause(started: Instant) {
     async_io::Timer::after((started.elapsed() / 10).clamp(PAUSE_MIN, PAUSE_MAX)).await;
 }

@@ -174,7 +174,8 @@ impl AwsRecord {
         self.first_on_demand = false;
     }
 
-    /// The parameters of the first launch.
+    /// Returns the launch parameters for the first machine. They ask for an on-demand instance if
+    /// the attempt to get a spot instance has failed.
     pub fn of_first(&self) -> BTreeMap<String, String> {
         let mut parameters = self.parameters.clone();
         if self.first_on_demand {
@@ -237,6 +238,7 @@ impl AwsRecord {
         AwsRecord::change(context, |record| record.set(options)).map(drop)
     }
 
+    /// Copies the AWS options from client.js into this record, without checking or saving them.
     pub fn set(&mut self, options: AwsOptions) {
         let AwsOptions { region, endpoint, profile, role, vpc, subnet, allow } = options;
         (self.region, self.endpoint, self.profile, self.role) = (region, endpoint, profile, role);

@@ -51,6 +51,8 @@ pub(super) fn differs(launch: &BTreeMap<String, String>, args: &Value) -> bool {
     }) || changes_credits(launch, args)
 }
 
+/// Whether `args`, the arguments of `start_instance()`, set a CPU credit mode that differs from the
+/// one in the `launch` parameters.
 fn changes_credits(launch: &BTreeMap<String, String>, args: &Value) -> bool {
     machine_choice(args).cpu_credits.is_some_and(|mode| cpu_credits(launch) != Some(mode))
 }

@@ -77,7 +77,8 @@ pub async fn can_log_in(private: &Path, public: &str) -> Result<(), Failure> {
     })
 }
 
-/// Checks that the first machine gets a key. An image of the user's own may contain one.
+/// Checks that the first machine will accept some SSH key. `is_set` says whether client.js has
+/// called `set_key_pair`. A custom image passes without that call, because it may contain a key.
 pub(super) fn has_key_pair(choice: &MachineChoice, is_set: bool) -> Result<(), Failure> {
     if is_set || choice.image.is_some() {
         return Ok(());

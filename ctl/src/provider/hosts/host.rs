@@ -97,6 +97,7 @@ pub struct ConnectedHost {
     pub found: ExistingInstall,
 }
 
+/// Logs in to a host over SSH, and finds out what is installed there.
 pub async fn visit(entry: Entry, target: SshTarget) -> Result<ConnectedHost, Failure> {
     let machine = connect_to(&entry, target).await?;
     let found = look(&machine).await?;

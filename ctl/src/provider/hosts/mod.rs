@@ -243,8 +243,9 @@ fn first_of(inventory: &Inventory) -> Result<Entry, Failure> {
     inventory.listed().into_iter().next().ok_or_else(|| Failure::error("client.js lists no hosts"))
 }
 
-/// `cluster.ssh_install()`: installs a node on the first host. That node originates the cluster.
-/// Does nothing if this folder already has a certificate.
+/// Implements `cluster.ssh_install()`: installs a node on the first host, which creates the
+/// cluster. Does nothing if this folder has a client certificate, which shows that the cluster
+/// exists.
 async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     if project.client()?.is_some() {
         return Ok(());

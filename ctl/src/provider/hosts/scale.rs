@@ -310,6 +310,7 @@ async fn renew(project: &mut Project, entry: &Entry) -> Result<(), Failure> {
 struct Install {
     entry: Entry,
     machine: Machine,
+    /// Whether the host joins the cluster as a new node. If false, its existing node is repaired.
     joins: bool,
     work: smol::Task<Result<InstallResult, Failure>>,
 }
@@ -474,6 +475,7 @@ async fn is_member(
     Ok(true)
 }
 
+/// Returns the addresses of managers that a new node can contact to join the cluster.
 async fn seeds(project: &mut Project) -> Result<Vec<String>, Failure> {
     let mut seeds = ManagerList::of(&status(project).await?).addresses;
     seeds.truncate(disco_model::base::limits::SEEDS_MAX);

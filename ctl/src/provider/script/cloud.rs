@@ -22,7 +22,8 @@ use serde_json::{Value, json};
 use std::{collections::BTreeMap, env, path::PathBuf, sync::Arc};
 
 pub const FILE: &str = "script.json";
-/// The script travels in a secret, which also has room for its escapes, the options and the token.
+/// The size limit for a provider script. The cluster receives the script in a secret, which must
+/// also fit the JSON escapes, the options and the API token.
 const SCRIPT_BYTES_MAX: usize = 48 * 1024;
 const SSH: u16 = 22;
 
@@ -63,15 +64,16 @@ pub struct CloudRecord {
     pub is_launching: bool,
     /// The ranges that may reach the nodes' port.
     pub callers: Vec<String>,
-    /// Whether these may reach port 22, too. It is set before the port is opened, and cleared after
-    /// it is closed.
+    /// Whether `callers` may also reach port 22. This is set before the port is opened, and cleared
+    /// after it is closed, so that a later run closes the port after an interruption.
     pub has_ssh: bool,
     /// The ports that are open to everybody, each with whether it is for UDP.
     pub ports: Vec<(u16, bool)>,
     /// `disco destroy` has ended every machine.
     pub ended: bool,
-    /// The provider's options and the arguments of `start_instance` from which the settings were
-    /// made. An earlier release did not note them.
+    /// The provider's options and the arguments of `start_instance()` from which the launch
+    /// settings were derived. `None` before the first setup, or if an earlier release has written
+    /// the record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asked: Option<Value>,
 }
@@ -124,13 +126,15 @@ pub fn read_script(context: &Context, module: &str) -> Result<String, Failure> {
     Ok(text)
 }
 
+/// A client for a cloud's API, which works by calling the functions of the provider script.
 #[derive(Clone)]
 pub struct Cloud {
     pub module: ProviderModule,
     script: Arc<ProviderScript>,
     pub cluster: ClusterId,
-    /// The variable that should have the token, if it is not set. Only a call fails for that,
-    /// because most commands make none.
+    /// The name of the environment variable for the API token, if that variable is unset or empty.
+    /// This is an error only once a function of the script is called, because most commands call
+    /// none.
     missing_variable: Option<String>,
 }
 

@@ -36,7 +36,7 @@ use std::time::{Duration, Instant};
 /// How long to wait until a machine runs and has an address, and then until it lets the user log
 /// in.
 const BOOT_MAX: Duration = Duration::from_secs(300);
-/// How long a new machine may be missing from the list.
+/// How long to wait for a new machine to appear in the cloud's list of machines.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
 const DESTROY_FIRST: &str =
     "run `disco destroy` to delete what is left; then `disco bootstrap` creates a new cluster";
@@ -333,6 +333,7 @@ pub async fn readmit(project: &mut Project) -> Result<(), Failure> {
     admitted.and(close_ssh(project))
 }
 
+/// Closes port 22 in the firewall, if the folder's record says that it may be open.
 pub fn close_ssh(project: &mut Project) -> Result<(), Failure> {
     let (cloud, record) = cloud(project)?;
     if record.has_ssh {

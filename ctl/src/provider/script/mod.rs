@@ -56,15 +56,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The pause between two lists. Clouds count requests.
+/// The pause between two requests for the list of machines, because clouds limit the request rate.
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
 /// The time limit for removing everything.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(600);
 /// `disco destroy` gives up after this many rounds in a row that have failed.
 const FAILURES_MAX: u32 = 4;
 
-/// A machine that was just launched may be missing from a list. So `disco destroy` believes only
-/// this many empty lists in a row.
+/// A cloud may list a new machine late. So `disco destroy` concludes that all machines are gone
+/// only after this many empty listings in a row.
 const EMPTY_LISTINGS_REQUIRED: u32 = 4;
 
 const UNSURE: &str =
@@ -332,7 +332,8 @@ impl ProviderBackend for Script {
         Ok(Vec::from_iter(CloudRecord::read(&project.context)?.is_launching.then_some(warning)))
     }
 
-    /// Only returns advice, because `disco` knows only the first machine's host key.
+    /// Does not upgrade the runner, and returns advice for the user instead. The upgrade needs an
+    /// SSH login, and `disco` knows only the first machine's host key.
     async fn renew_runner(
         &self,
         _: &Context,
@@ -560,8 +561,8 @@ fn cloud(project: &Project) -> Result<(Cloud, CloudRecord), Failure> {
     })
 }
 
-/// The launch parameter with the SHA-256 of the program for this architecture, as the user data
-/// reads it.
+/// Returns the name of the launch parameter that holds the SHA-256 of the `discod` binary for
+/// `arch`. A new machine's user data uses that digest to download the binary.
 fn program_parameter(arch: &str) -> String {
     use disco_provider::aws::parameter::{PROGRAM_SHA256_ARM64, PROGRAM_SHA256_X86_64};
     if arch == "aarch64" { PROGRAM_SHA256_ARM64 } else { PROGRAM_SHA256_X86_64 }.to_owned()

@@ -13,7 +13,8 @@ use crate::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// The result of the script's `check`.
+/// The kind of machine that a cloud offers, and its price, as returned by the provider script's
+/// function `check`.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct CloudOffer {
@@ -21,7 +22,7 @@ pub struct CloudOffer {
     architecture: Option<String>,
     /// The user to log in as; root if it is absent.
     pub user: Option<String>,
-    /// For `set_up` and `launch`.
+    /// The settings that the provider script's functions `set_up` and `launch` will receive.
     pub settings: Value,
     /// What each machine costs.
     prices: Vec<Price>,
