@@ -82,7 +82,7 @@ pub async fn log_in(
 /// A key that can sign a login.
 #[expect(clippy::large_enum_variant, reason = "a login has only a few")]
 enum Credential {
-    /// With the agent's socket.
+    /// A key or certificate in the SSH agent, with the path of the agent's socket.
     Agent(PathBuf, AgentIdentity),
     File(PathBuf, Arc<PrivateKey>),
 }
@@ -136,7 +136,8 @@ impl Credential {
     }
 }
 
-/// Signs with one identity of the agent, which may know a key but not the certificate for it.
+/// Signs a login with the SSH agent's `identity`, whichever identity was offered to the server. The
+/// offer may be a certificate from a file, for which the agent has only the key.
 struct AgentSigner<'a> {
     agent: AgentClient<tokio::net::UnixStream>,
     identity: &'a AgentIdentity,

@@ -24,15 +24,15 @@ use std::{
 
 /// The time limit for commands that only read something or move a file.
 pub(super) const QUICK: Duration = Duration::from_secs(60);
-/// Enough for 10 MB over a slow connection.
+/// The time limit for an upload. It is enough for 10 MB over a slow connection.
 const UPLOAD_MAX: Duration = Duration::from_secs(600);
 const SETUP_MAX: Duration = Duration::from_secs(120);
-/// For the user's script, which may install packages.
+/// The time limit for the user's `setup` script, which may install packages.
 const OWN_SETUP_MAX: Duration = Duration::from_millis(disco_model::base::limits::SETUP_MS_MAX);
 /// The pause between two attempts to connect.
 const TRY_AGAIN: Duration = Duration::from_millis(500);
-/// The pause after a failed login. sshd blocks an address whose logins fail more often
-/// (sshd_config(5), PerSourcePenalties).
+/// The pause after a refused login. It is long because sshd blocks an address whose logins fail too
+/// often (sshd_config(5), PerSourcePenalties).
 const LOG_IN_AGAIN: Duration = Duration::from_secs(5);
 /// How many lines of the daemon's log an error contains.
 const LOG_LINES_SHOWN: usize = 5;
@@ -112,9 +112,9 @@ impl Machine {
         Machine::connect_while(target, time_limit, SshError::may_pass).await
     }
 
-    /// Like [`Machine::connect`], for a machine that has never let the user in. Its SSH server may
-    /// answer before the user has a key there, so a refused login is repeated too.
-    /// `on_refused_login` is called for the first such refusal.
+    /// Like [`Machine::connect`], for the first login to a newly launched machine. Its SSH server
+    /// may answer before the user's key is installed, so a refused or timed-out login is retried
+    /// too. `on_refused_login` is called for the first refusal.
     pub async fn connect_to_new(
         target: SshTarget,
         time_limit: Duration,
@@ -438,6 +438,7 @@ impl Machine {
         Ok(self.as_root("start the node", &command, Vec::new(), QUICK).await?.trim() == "started")
     }
 
+    /// Reads which CAs the node trusts, and whether it is a manager.
     pub async fn cluster_keys(&self) -> Result<ClusterKeys, SshError> {
         let command = format!(
             "cd {} && if [ -f keyring ]; then echo manager; fi && head -c 16384 ca.crt",
@@ -500,7 +501,8 @@ impl Machine {
         self.done(what, self.session.run(what, "sh -s", script.into(), QUICK).await?)
     }
 
-    /// Runs a command as root that may take hours, and print megabytes.
+    /// Runs a command as root without a time limit, and returns up to 256 MiB of its output. `what`
+    /// describes the command in error messages.
     pub async fn work_as_root(&self, what: &str, command: &str) -> Result<String, SshError> {
         let mut machine = self.clone();
         machine.session.output_bytes_max = 256 << 20;
@@ -523,7 +525,8 @@ impl Machine {
         self.done(what, output).map(drop)
     }
 
-    /// Runs a script that is too long for a command line.
+    /// Runs a script as root, and returns its standard output. Sends the script on standard input,
+    /// which avoids the length limit of a command line.
     async fn as_root_by_stdin(
         &self,
         what: &str,
@@ -573,6 +576,7 @@ impl Machine {
         .await
     }
 
+    /// Returns a command line that runs the shell `command` as root.
     fn wrapped(&self, command: &str) -> String {
         format!("{}sh -c {}", self.root.prefix(), quoted(command))
     }

@@ -6,12 +6,14 @@ use crate::terminal::{out::Out, prompt};
 use smol::lock::Mutex;
 use std::{collections::BTreeMap, io::IsTerminal as _};
 
-/// Prints `sudo`, `doas`, `password` or `no`.
+/// A shell script that finds out how the login user can become root. It prints `sudo` or `doas` if
+/// that works without a password, `password` if sudo is installed but fails without one, and
+/// otherwise `no`.
 pub(super) const PROBE: &str = "if sudo -n true 2>/dev/null; then echo sudo; elif doas -n true \
                                 2>/dev/null; then echo doas; elif command -v sudo >/dev/null; \
                                 then echo password; else echo no; fi";
 const TRIES: usize = 3;
-/// PAM pauses after a wrong password.
+/// The time limit for testing a sudo password. It allows for PAM's pause after a wrong one.
 const CHECK_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// The sudo passwords that the user has typed, by machine. The lock also keeps the prompts of
@@ -22,7 +24,8 @@ static PASSWORDS: Mutex<BTreeMap<String, Vec<u8>>> = Mutex::new(BTreeMap::new())
 pub(super) enum Root {
     Already,
     Sudo,
-    /// The password, its line feed, and an empty line.
+    /// With sudo and a password. The bytes are sent before each command's input: the password, a
+    /// line feed, and an empty line that marks the end.
     SudoWith(Vec<u8>),
     Doas,
 }
@@ -50,8 +53,8 @@ impl Root {
         match self {
             Root::Already => "",
             Root::Sudo => "sudo -n ",
-            // The command must not get the password if sudo has not read it, so the shell reads up
-            // to the empty line.
+            // If sudo does not ask for the password, it stays in the standard input. The shell
+            // discards the input up to the empty line, so that the command never receives it.
             Root::SudoWith(_) => {
                 r#"sudo -S -p '' sh -c 'while read -r line && [ -n "$line" ]; do :; done; exec "$@"' sh "#
             }

@@ -258,6 +258,8 @@ impl Session {
         }
     }
 
+    /// Converts an error of the built-in client during a command. Anything but a refusal to open a
+    /// channel counts as a lost connection.
     fn broke(&self, source: russh::Error) -> SshError {
         match source {
             russh::Error::ChannelOpenFailure(_) => {

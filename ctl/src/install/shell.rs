@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-/// What comes before this line is not the script's output.
+/// The marker line that separates the login shell's greeting from the script's output.
 pub(super) const MARK: &str = "--disco--\n";
 
 /// Returns a command line that runs `script` with `sh`, whatever the user's login shell is. It
@@ -22,7 +22,7 @@ pub(super) fn command_line(script: &str) -> String {
     format!("sh -c 'echo {}; eval \"$(printf %b \"$1\")\"' sh '{escaped}'", MARK.trim_end())
 }
 
-/// The output of the script itself.
+/// Removes the login shell's greeting and the marker line from a command's `output`.
 pub(super) fn without_greeting(output: &str) -> &str {
     output.split_once(MARK).map_or(output, |(_, own)| own)
 }

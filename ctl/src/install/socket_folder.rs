@@ -4,8 +4,9 @@
 use disco_pki::random_bytes;
 use std::{env, fs::DirBuilder, io, os::unix::fs::DirBuilderExt as _, path::PathBuf};
 
-/// A socket's path has at most 103 bytes on macOS. The rest is for the folder's name, the socket's
-/// name, and the 17 characters that `ssh` appends to it for a moment.
+/// The maximum length of the path in which a socket folder is created. A socket's path has at most
+/// 103 bytes on macOS. The remaining bytes are for the folder's name, the socket's name, and the 17
+/// characters that `ssh` temporarily appends to it.
 const PARENT_BYTES_MAX: usize = 56;
 
 /// Creates a folder that only this user can enter, and whose path needs no quoting. The user's

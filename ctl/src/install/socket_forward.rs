@@ -16,7 +16,7 @@ use tokio::{
     net::{UnixListener, UnixStream},
 };
 
-/// The socket exists as long as this value does.
+/// A local socket that leads to a remote node's control socket. Dropping this value removes it.
 pub struct SocketForward {
     folder: PathBuf,
     socket: PathBuf,

@@ -254,6 +254,8 @@ fn in_home(path: &str) -> PathBuf {
     }
 }
 
+/// Returns the SSH agent's socket for a value of `IdentityAgent`, which is a path, an environment
+/// variable, or `none`.
 fn agent(value: &str) -> Option<PathBuf> {
     match value.strip_prefix('$') {
         _ if value == "none" => None,

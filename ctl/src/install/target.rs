@@ -18,7 +18,7 @@ pub struct SshTarget {
     pub client: SshClient,
 }
 
-/// The program that makes the connection.
+/// Which SSH client makes the connection: the built-in one, or the system's `ssh`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum SshClient {
     #[default]

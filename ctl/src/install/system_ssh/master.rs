@@ -23,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-/// The time for a login without a terminal, and with one.
+/// The time limits for a login without a terminal, and for one at which `ssh` may prompt the user.
 const SCRIPT_LOGIN_MAX: Duration = Duration::from_secs(120);
 const PERSON_LOGIN_MAX: Duration = Duration::from_secs(600);
 /// If a server has not presented its key after this time, it gets `PROBE_MAX` to accept a
@@ -32,7 +32,7 @@ const PROBE_AFTER: Duration = Duration::from_secs(2);
 const PROBE_MAX: Duration = Duration::from_secs(3);
 const LOG_LINES_SHOWN: usize = 3;
 
-/// Keeps the prompts of several servers apart.
+/// Held during a login that may prompt the user, so that the prompts of several servers do not mix.
 static TERMINAL: Mutex<()> = Mutex::new(());
 
 /// Starts the `ssh` that logs in and then stays in the background as OpenSSH's control master.
@@ -90,8 +90,9 @@ pub(super) async fn log_in(
     Err(explain(target, presented, &String::from_utf8_lossy(&fs::read(log).unwrap_or_default())))
 }
 
-/// Leaves `SSH_ASKPASS` as the only source of answers. The `ssh` for a jump host inherits these
-/// variables, but no options.
+/// Stops `ssh` from prompting on the terminal. It may still ask the user's `SSH_ASKPASS` program,
+/// if there is one. This uses environment variables, because the `ssh` for a jump host inherits
+/// those but no options.
 fn forbid_prompts(command: &mut Command) {
     let has_askpass = env::var_os("SSH_ASKPASS").is_some_and(|program| !program.is_empty())
         && env::var_os("SSH_ASKPASS_REQUIRE").is_none_or(|when| when != "never");
@@ -101,10 +102,12 @@ fn forbid_prompts(command: &mut Command) {
     }
 }
 
-/// Runs alongside a login, and returns an error only if the server accepts no TCP connection. `ssh`
-/// has a single time limit for a server that is off and for one that is overloaded, and only the
-/// latter is worth a minute. The file `presented` exists once the server has shown its host key,
-/// which may also happen during the probe.
+/// Runs alongside a login, and returns an error if the server accepts no TCP connection. Otherwise
+/// it never completes.
+///
+/// This makes a login fail quickly if the server is off. `ssh` alone would wait a minute, because
+/// it has a single timeout, which must allow for an overloaded server. The file `presented` exists
+/// once the server has shown its host key, which may also happen during the probe.
 async fn when_unreachable(target: &SshTarget, ssh: &SystemSsh, presented: &Path) -> SshError {
     Timer::after(PROBE_AFTER).await;
     if ssh.has_proxy

@@ -35,11 +35,13 @@ use std::{
 const SOCKET: &str = "ssh";
 /// The exit code with which `ssh` reports its own errors.
 const SSH_FAILED: i32 = 255;
-/// Waits for the end of its input, closes the connection, and deletes its folder. The input also
-/// ends if `disco` is killed.
+/// A shell script that waits for the end of its standard input, and then closes the SSH connection
+/// and deletes its folder. The input is a pipe from `disco`, so this works even if `disco` is
+/// killed.
 const CLEAN_UP: &str = r#"read -r line; ssh -F /dev/null -S "$1/$2" -O exit server; rm -rf "$1""#;
 
-/// The connections of this process, by all settings of their login.
+/// This process's SSH connections. The key is the `Debug` text of the `SshTarget`, so a connection
+/// is reused only for a login with identical settings.
 static OPEN: Mutex<BTreeMap<String, Arc<SharedConnection>>> = Mutex::new(BTreeMap::new());
 
 fn connection_cache() -> MutexGuard<'static, BTreeMap<String, Arc<SharedConnection>>> {
@@ -88,6 +90,8 @@ impl SharedConnection {
         connection_cache().contains_key(&format!("{target:?}"))
     }
 
+    /// Creates the folder for a new connection, and starts the process that will clean it up. Does
+    /// not log in yet.
     fn prepare() -> io::Result<SharedConnection> {
         let folder = socket_folder::create()?;
         let mut cleaner = in_background("/bin/sh");
@@ -143,13 +147,14 @@ impl SharedConnection {
         spawn_with_socket(self.ssh(&[]).arg(command))
     }
 
-    /// Lets the server connect to `address`. The socket is closed if it cannot.
+    /// Opens a tunnel through the server to `address`, and returns its local end. That socket is
+    /// closed if the server cannot connect.
     pub fn tunnel(&self, address: &str) -> io::Result<UnixStream> {
         spawn_with_socket(&mut self.ssh(&["-W", address]))
     }
 
-    /// An `ssh` that uses the control socket. If that is gone, `ssh` would make a connection of its
-    /// own, which the failing `ProxyCommand` prevents.
+    /// Returns an `ssh` command that uses this connection's control socket. If the socket is gone,
+    /// `ssh` would connect by itself. `ProxyCommand=false` makes it fail instead.
     fn ssh(&self, flags: &[&str]) -> Command {
         let mut ssh = in_background("ssh");
         ssh.args(["-F", "/dev/null", "-T", "-oProxyCommand=false", "-S"]);
@@ -158,7 +163,8 @@ impl SharedConnection {
     }
 }
 
-/// A process that Ctrl-C does not reach, because `disco` may need the server to clean up.
+/// Returns a command that runs `program` in its own process group, so that Ctrl-C does not kill it.
+/// `disco` may still need the connection to clean up on the server.
 fn in_background(program: &str) -> Command {
     let mut command = std::process::Command::new(program);
     command.process_group(0);
@@ -167,7 +173,8 @@ fn in_background(program: &str) -> Command {
     command
 }
 
-/// Returns a non-blocking socket. The process exits when the socket is closed.
+/// Starts `ssh`, and returns a non-blocking socket that is connected to its standard input and
+/// output. The process exits when the socket is closed.
 fn spawn_with_socket(ssh: &mut Command) -> io::Result<UnixStream> {
     let (ours, theirs) = UnixStream::pair()?;
     ours.set_nonblocking(true)?;

@@ -54,7 +54,7 @@ pub(super) fn keepalive(silence_max: Duration) -> [String; 2] {
 
 /// The file in the connection's folder that gets the fingerprint of the server's host key.
 pub(super) const PRESENTED: &str = "presented";
-/// The folder there with the copies of private keys, which exists only during the login.
+/// The subfolder of the connection's folder that has copies of private keys during the login.
 pub(super) const KEY_COPIES: &str = "keys";
 
 /// `ssh` runs this script to look up the key that the server presents. The script saves the key's
