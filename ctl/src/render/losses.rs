@@ -17,12 +17,14 @@ use std::collections::BTreeSet;
 /// A note names at most this many things of a kind.
 const NAMES_SHOWN: usize = 3;
 
-/// The leader's forecast, and where its `fixed_names` point.
+/// The leader's forecast for the loss of one node. `names` says where DNS points for each public
+/// host name that the cluster would not redirect to another node.
 pub struct Loss {
     pub forecast: LossForecast,
     pub names: Vec<(String, DnsTarget)>,
 }
 
+/// Where a host name's DNS records point, relative to the node whose loss is forecast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DnsTarget {
     OnlyThisNode,
@@ -74,6 +76,7 @@ impl Loss {
         Some(format!("if zone {} failed, {costs}", crate::terminal::text::plain(&zone.name)))
     }
 
+    /// Describes the lasting outages and the restores that the loss would cause, if there are any.
     fn costs(&self, status: &v1::Status) -> Option<String> {
         let costs: Vec<String> = self.outage(status).into_iter().chain(self.restore()).collect();
         (!costs.is_empty()).then(|| costs.join("; "))

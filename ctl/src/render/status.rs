@@ -16,8 +16,9 @@ use std::{collections::BTreeMap, fmt::Write as _};
 /// `disco status` shows at most this many events; `disco events` shows more.
 const EVENTS_SHOWN: usize = 8;
 
-/// The blocks that may be shortened to fit a small terminal, from most to least important: nodes,
-/// services, instances, previews and events.
+/// The sections of `disco status` that may be shortened to fit a small terminal, from most to least
+/// important: nodes, services, instances, previews and events. The numbers are indexes into the
+/// result of `blocks`.
 pub const EXPENDABLE: [ShrinkableBlock; 5] = [First(3), First(4), First(5), First(6), Last(8)];
 
 /// Renders the sections of `disco status` from top to bottom. `traffic` has the public services'

@@ -219,11 +219,13 @@ pub struct ListedBackup<'a> {
 }
 
 impl ListedBackup<'_> {
-    /// Whether `id` is this backup's id, or the beginning of it.
+    /// Whether `id` names this backup. Either `id` or the listed id may be abbreviated.
     pub fn has_id(&self, id: &str) -> bool {
         self.snapshot.starts_with(id) || id.starts_with(self.snapshot)
     }
 
+    /// Whether this backup is stored but not verified. The repository's `unverified_ms` is the time
+    /// from which that applies, or 0 if it applies to no backup.
     pub fn is_unverified(&self) -> bool {
         (1..=self.at_ms).contains(&self.place.unverified_ms)
     }
@@ -376,6 +378,8 @@ pub fn keeper_of(backups: &v1::VolumeCopies, status: &v1::Status) -> String {
     }
 }
 
+/// Whether `backups` are stored on the volume's own node, and not in a folder that the user has
+/// chosen, so that they would be lost with the volume's disk.
 pub fn is_on_own_disk(volume: &v1::Volume, backups: &v1::VolumeCopies) -> bool {
     !backups.node.is_empty() && backups.node == volume.node && backups.folder.is_empty()
 }
