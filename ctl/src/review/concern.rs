@@ -6,12 +6,13 @@ use proto::v1;
 use serde::Serialize;
 use std::io::{IsTerminal as _, stdin};
 
+/// The command whose plan is being reviewed. It decides how severe each finding is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Command {
-    /// Also `plan`, and a deploy from git.
+    /// `disco apply`. Also used for `disco plan`, and for a deploy from git.
     #[default]
     Apply,
-    /// Also the services that a `run` needs.
+    /// `disco up`. Also used when `disco run` starts the services that it depends on.
     Up,
     /// The `up` that has made the cluster, or that takes a stack over from Docker.
     FirstUp,
@@ -19,7 +20,7 @@ pub enum Command {
     Build,
     Rollback,
     Bootstrap,
-    /// The project has no services yet.
+    /// `disco bootstrap` for a project that has no services yet.
     FirstBootstrap,
     Restore,
 }
@@ -42,7 +43,7 @@ pub enum Caller {
     /// No terminal and no `--yes`, so nobody can confirm anything.
     #[default]
     Script,
-    /// The task of `cluster.deploy`.
+    /// The task in the cluster that deploys commits from git, as set up by `cluster.deploy`.
     Commit,
 }
 
@@ -169,6 +170,8 @@ impl Guard {
         })
     }
 
+    /// Turns a finding of this check into a concern, with the severity that it has for `command`.
+    /// Returns `None` if the command ignores the check.
     pub fn concern(self, command: Command, message: Message) -> Option<Concern> {
         Some(Concern { guard: self, level: self.level(command)?, message })
     }

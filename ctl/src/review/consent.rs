@@ -169,6 +169,7 @@ impl Consent {
         }
     }
 
+    /// Whether the caller has agreed to build images on a node, with `--yes` or at a prompt.
     pub fn allows_build(&self) -> bool {
         self.caller.says_yes() || self.has_accepted_guard(Guard::NodeBuild)
     }

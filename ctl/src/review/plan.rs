@@ -16,12 +16,14 @@ pub struct Intent {
     /// This apply is a step of another command. It prints no JSON, and stores a version only if
     /// something changes.
     pub is_step: bool,
-    /// The script is not loaded again if nothing has changed.
+    /// If nothing has changed, do not make the leader run cluster.js again.
     pub skips_reload: bool,
     /// `--no-build`: services run the builds that the cluster has.
     pub skips_builds: bool,
+    /// Ask before a service with data is updated to the newer image that its tag now points to.
     pub asks_about_tags: bool,
     pub removes_orphans: bool,
+    /// `--overwrite`: replace files that a service has written, without asking.
     pub overwrites: bool,
     pub limit: Option<Limit>,
     /// The version to roll back to. `None` if the cluster keeps no history.
@@ -56,12 +58,17 @@ pub struct Plan {
     /// One remark for all backups before the update, if the lines do not mention them.
     pub backups: Option<v1::PlannedChange>,
     pub price: Option<PlannedChange>,
+    /// Lines about bind-mounted folders that other services or programs use too.
     pub shared_folders: Vec<v1::PlannedChange>,
-    /// See `taken_over::kept_paths`.
+    /// The local paths that are not uploaded, because their stack was moved from Docker and still
+    /// mounts the folders that Docker used on the node.
     pub paths_not_uploaded: Vec<PlannedChange>,
+    /// Set if a service would write to data that something else on its node already writes to.
     pub second_writer_error: Option<Failure>,
+    /// The changes that were made to the provider's resources outside of Disco.
     pub drift: Vec<String>,
-    /// Set if one of the lines changes the nodes' role.
+    /// The disks that the volumes need. Set only if the plan changes the size limit for disks in
+    /// the nodes' cloud permissions.
     pub disks: Option<v1::WantedDisks>,
     pub is_remote: bool,
     pub opened_ports: Vec<String>,
@@ -75,6 +82,8 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// Creates a plan from the leader's reply. Changes with the sign `!` happen later by
+    /// themselves, so they are kept apart in `deferred_changes`.
     pub fn new(mut reply: v1::PlanReply) -> Plan {
         let later = reply.changes.extract_if(.., |change| change.sign == "!").collect();
         let lines = reply.changes.iter().map(Line::read).collect();
