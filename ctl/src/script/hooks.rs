@@ -16,6 +16,8 @@ pub struct Script {
 }
 
 impl Script {
+    /// Whether this command should use a client.js: the folder has one, and the command is not a
+    /// local run, as with `--local`.
     pub fn is_there(context: &Context) -> bool {
         !context.is_local_run && context.folder.join(FILE).exists()
     }
@@ -30,6 +32,9 @@ impl Script {
             .hint("`disco init` writes the files of a new project; use `--dir` for another folder"))
     }
 
+    /// Starts a child process, and loads client.js in it. `ops` carries out the operations that the
+    /// script requests.
+    ///
     /// # Errors
     /// There is no client.js, or it does not load.
     pub async fn load(context: &Context, ops: &Ops) -> Result<Script, Failure> {

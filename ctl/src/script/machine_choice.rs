@@ -21,7 +21,7 @@ pub struct MachineChoice {
     options: RefCell<Option<Options>>,
     /// The questions of the real run, with the user's answers.
     answers: RefCell<Vec<(String, bool)>>,
-    /// The arguments that the cluster has got.
+    /// The arguments of `start_instance()` that were last applied to the cluster in this run.
     applied: RefCell<Option<Value>>,
     /// Whether the arguments still have to be looked for.
     is_pending: Cell<bool>,
@@ -45,7 +45,9 @@ impl MachineChoice {
         self.answers.borrow_mut().push((question.to_owned(), answer));
     }
 
-    /// Gives the cluster these arguments of `start_instance()`.
+    /// Makes the cluster launch future machines as `args`, the arguments of `start_instance()`,
+    /// describe. Does nothing unless `begin` was called, or if the same arguments were just
+    /// applied.
     pub async fn apply(&self, project: &mut Project, args: &Value) -> Result<(), Failure> {
         let Some(options) = self.options.borrow().clone() else { return Ok(()) };
         self.is_pending.set(false);

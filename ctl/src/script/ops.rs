@@ -27,7 +27,8 @@ pub struct Ops {
     project: Mutex<Project>,
     out: Out,
     yes: bool,
-    /// The script is that of the machine's node, which the user has not written.
+    /// Whether this is the client.js that Disco has generated for the node on this machine. Compact
+    /// output shows its log lines only as passing steps.
     is_generated: bool,
     /// The last failure with all its causes. The script gets only one line of it.
     failure: RefCell<Option<Failure>>,

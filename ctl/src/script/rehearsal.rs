@@ -29,9 +29,10 @@ use std::{
 const FILE: &str = "client.js";
 /// A placeholder address for the script, because there is no machine yet.
 const NOWHERE: &str = "0.0.0.0";
-/// A script may wait for something that never happens in a rehearsal.
+/// The time limit for a dry run, in which a script may wait for something that never happens.
 const SILENT_MAX: Duration = Duration::from_secs(5);
-/// A script may ask until it gets a "no".
+/// A dry run assumes "yes" for at most this many questions, because a script may keep asking until
+/// it gets a "no".
 pub(super) const MAX_ASSUMED_YES_ANSWERS: usize = 8;
 
 struct Simulator {
@@ -242,7 +243,9 @@ pub async fn rehearse(
     Ok((options, simulator.steps.into_inner()))
 }
 
-/// Like [`rehearse`], but only `init()` must succeed.
+/// Runs client.js as a silent dry run, and returns the cluster's options and the steps that the
+/// script would take. Only `init()` must succeed. If `bootstrap()` fails or times out, returns the
+/// steps that it has requested until then.
 pub async fn machines(context: &Context) -> Result<(Options, PlannedSteps), Failure> {
     let simulator = Simulator::answering_yes(None);
     let (mut host, options) = run_init(context, &simulator).await?;
@@ -258,8 +261,8 @@ pub async fn options(context: &Context) -> Option<Options> {
     Some(options)
 }
 
-/// Runs client.js until it ends, fails or takes too long, and returns whether it has ended. Prints
-/// nothing: the real run reports the script's faults.
+/// Runs client.js as a dry run, and returns whether it has succeeded within the time limit. Prints
+/// nothing, because the real run reports the script's errors.
 async fn run_silently(context: &Context, simulator: &Simulator) -> bool {
     matches!(
         proto::with_timeout(SILENT_MAX, run_init_and_bootstrap(context, simulator)).await,
