@@ -9,7 +9,7 @@ use std::{
 
 static IS_ON: AtomicBool = AtomicBool::new(false);
 
-/// Has no effect unless all output goes to a terminal that can redraw a line.
+/// Turns compact output on, provided that all output goes to a terminal that can redraw a line.
 pub fn turn_on() {
     IS_ON.store(stdout().is_terminal() && meter::can_draw(), Relaxed);
 }

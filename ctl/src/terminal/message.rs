@@ -53,7 +53,8 @@ pub struct Failure {
     code: Option<Box<ErrorCode>>,
 }
 
-/// What a program can decide on.
+/// The machine-readable part of a failure, which `--json` prints so that scripts need not parse the
+/// message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ErrorCode {
     /// One of [`OWN_CODES`], or the code of a refusal.
@@ -61,7 +62,7 @@ pub struct ErrorCode {
     pub reason: Option<CodeWithFields>,
 }
 
-/// The codes of failures that are no refusals of the cluster.
+/// The error codes that `disco` assigns itself, as opposed to those in the cluster's refusals.
 pub const OWN_CODES: [&str; 7] =
     ["failed", "usage", "no_cluster", "unanswered", "interrupted", "second_writer", "at_docker"];
 
@@ -120,8 +121,8 @@ impl Failure {
         Failure { code: Some(Box::new(code)), ..self }
     }
 
-    /// Gives the codes with which the cluster refuses an unknown name, if `disco` has found that
-    /// out by itself.
+    /// Sets the code `not_found`, and its `reason`. Use this if `disco` itself finds that a name is
+    /// unknown, so that scripts get the same codes as from the cluster's refusal.
     pub fn not_found(self, reason: Option<RefusalReason>) -> Failure {
         self.coded(ErrorCode {
             code: "not_found".into(),
@@ -292,7 +293,7 @@ pub enum ProgramError {
     Archive(#[source] std::io::Error),
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    /// How it has ended, or what it has said. It is only shown.
+    /// The program's exit status or error output, as text for the user.
     #[error("{0}")]
     Other(String),
 }

@@ -16,7 +16,7 @@ const STEP_MS: u64 = 250;
 /// Whether the last line has a bar, which any message must erase first.
 static IS_DRAWN: AtomicBool = AtomicBool::new(false);
 
-/// Dropping it erases the bar.
+/// A progress bar on the terminal's last line. Dropping this value erases it.
 pub struct ProgressBar {
     started: Instant,
     is_on: bool,
@@ -34,7 +34,7 @@ impl ProgressBar {
         self
     }
 
-    /// `part`: how much of how much is done, if that is known.
+    /// Draws the bar, followed by `words`. `part` has the amounts done and in total, if known.
     pub fn show(&self, words: &str, part: Option<(u64, u64)>) {
         if self.is_on {
             let bar = bar(part, self.started.elapsed().as_millis() as u64);

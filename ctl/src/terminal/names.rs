@@ -16,6 +16,7 @@ static SHORT_NAMES: Mutex<ShortNames> = Mutex::new(ShortNames(BTreeMap::new()));
 /// Maps each full name to its short form.
 struct ShortNames(BTreeMap<String, String>);
 
+/// Sets the short names that later output uses. `names` maps each full name to its short form.
 pub fn learn(names: BTreeMap<String, String>) {
     *known() = ShortNames(names);
 }
@@ -25,7 +26,8 @@ pub fn reserve(name: &str) {
     known().0.retain(|long, short| short != name || long.rsplit('/').next() == Some(name));
 }
 
-/// Shortens the names of services and tasks. The text must be ours, and not a log or a value.
+/// Shortens the names of services and tasks in `text`. Use this only on Disco's own messages,
+/// because logs and users' values must be shown unchanged.
 pub fn shown(text: &str) -> String {
     known().in_text(text)
 }

@@ -59,7 +59,8 @@ impl Out {
         write_line(&redact::message(words.as_ref()));
     }
 
-    /// Like `say`, but does not end the line, and passes escape sequences on.
+    /// Writes a prompt to stderr, without ending the line. Unlike `say`, this removes neither
+    /// secrets nor escape sequences.
     pub fn ask(&self, words: impl AsRef<str>) {
         super::meter::erase();
         let _ = write!(io::stderr().lock(), "{}", words.as_ref());

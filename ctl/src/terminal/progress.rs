@@ -15,12 +15,13 @@ impl Progress {
         Progress { started: Instant::now(), out }
     }
 
-    /// A line that a compact screen does not keep.
+    /// Reports a minor step. In compact output, the next line overwrites it.
     pub fn step(&self, words: impl AsRef<str>) {
         compact::step(words.as_ref(), |words| self.line(words));
     }
 
-    /// ` 0.31s  instance i-1 started (127.80.3.1)`
+    /// Prints a line that stays, like ` 0.31s  instance i-1 started (127.80.3.1)`. Compact output
+    /// omits the time.
     pub fn line(&self, words: impl AsRef<str>) {
         if compact::is_on() {
             return self.out.say(words);

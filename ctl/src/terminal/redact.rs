@@ -16,9 +16,9 @@ use std::{
 const HIDDEN: &str = "[hidden]";
 /// A shorter text is not taken for a token, because names can look as random.
 const TOKEN_BYTES_MIN: usize = 16;
-/// No word in a name has this many letters and digits.
+/// A run of this many letters and digits is too long for a word in a name, and suggests a token.
 const UNBROKEN_BYTES_MIN: usize = 20;
-/// A shorter password could be a part of any message.
+/// Shorter secrets are not hidden, because they could occur by chance in any message.
 const PASSWORD_BYTES_MIN: usize = 8;
 /// The last words in the names of variables that hold a secret.
 const SECRET_NAMES: [&str; 6] = ["PASSWORD", "PASSPHRASE", "PASS", "SECRET", "TOKEN", "LOGIN"];
