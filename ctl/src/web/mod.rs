@@ -128,7 +128,8 @@ pub fn answer(status: StatusCode, kind: &'static str, content: impl Into<Bytes>)
     stream(status, kind, Full::new(content.into()).boxed_unsync())
 }
 
-/// Builds an answer with a streamed body.
+/// Builds a response with the content type `kind`. Its headers tell browsers not to cache it, guess
+/// its type, or send its URL as a referrer.
 pub fn stream(status: StatusCode, kind: &'static str, body: Body) -> Answer {
     let mut answer = Response::new(body);
     *answer.status_mut() = status;
