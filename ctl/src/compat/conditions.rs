@@ -18,12 +18,13 @@ use std::{
 
 /// A wait without progress ends after this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// The same if no task can be placed.
+/// The shorter timeout that applies if no node has room for any of the awaited services.
 const NO_ROOM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Stands in for the `stop.timeout`, which these nodes do not send.
+/// The value to assume for `stop.timeout`, which nodes of old releases do not report.
 const STOP_TIMEOUT_MS: u64 = 3_600_000;
 
-/// Adds the fields that such a node has left out.
+/// Fills in the services' conditions and the stop timeout, if `status` comes from a node of an old
+/// release that reports neither.
 pub fn complete(mut status: v1::Status) -> v1::Status {
     if !status.knows_conditions {
         status.stop_timeout_ms = STOP_TIMEOUT_MS;
@@ -35,7 +36,8 @@ pub fn complete(mut status: v1::Status) -> v1::Status {
     status
 }
 
-/// How many tasks of removed services are still ending, although the node does not say whose.
+/// Returns how many tasks of removed services are still stopping, if `status` comes from an old
+/// node, which reports only their number. Returns 0 for a current node.
 pub fn unnamed_ending_tasks(status: &v1::Status) -> usize {
     if status.knows_conditions { 0 } else { status.ending_tasks as usize }
 }
@@ -110,13 +112,15 @@ fn describe_error(task: &v1::Task) -> String {
     format!("{}: {}", task.id, task.last_error)
 }
 
-/// The time limit of one wait.
+/// Detects that the services of an old cluster have stopped making progress. Use a new timer for
+/// each wait.
 #[derive(Default)]
 pub struct StallTimer {
     /// Each stage that was seen. Only a new stage is progress, so a crash loop does not extend the
     /// wait.
     seen_stages: BTreeSet<ServiceStage>,
-    /// A service that has run and now restarts must not delay the news about the others.
+    /// The services that have been ready during this wait. If one of them restarts, it no longer
+    /// counts as pending, so it cannot extend the wait for the others.
     were_ready: BTreeSet<String>,
     last_progress: Option<Instant>,
 }
