@@ -173,7 +173,7 @@ pub enum Command {
         to: String,
         backup: Option<BackupChoice>,
     },
-    // `backup`: the backup whose files to list, or `None` for the volume itself.
+    /// `backup`: the backup whose files to list, or `None` for the volume itself.
     ListFiles {
         name: String,
         path: String,
