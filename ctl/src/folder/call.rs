@@ -27,7 +27,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The import in a cluster.js that `disco` has made up for one call.
+/// The name under which a generated cluster.js imports the selected Compose file.
 const IMPORT: &str = "compose.yaml";
 const COMPOSE_FILE: &str = "COMPOSE_FILE";
 
@@ -179,9 +179,11 @@ impl Context {
     }
 }
 
-/// Returns the first Compose file's directory as the project folder. Returns `None` if that
-/// directory is inside the current directory and is not a project itself, so that the file can
-/// build and mount paths above it.
+/// Returns the directory of the first `-f` file, for use as the project folder.
+///
+/// Returns `None` if that directory is inside the current directory and has neither cluster.js nor
+/// `.disco`. The current directory then stays the project folder, so that a file like
+/// `deploy/compose.yaml` can build and mount paths above itself.
 fn folder_of(flags: &ComposeFlags) -> Option<PathBuf> {
     let directory = fs::canonicalize(flags.files.first()?).ok()?.parent()?.to_owned();
     let is_below = fs::canonicalize(".")
@@ -190,7 +192,8 @@ fn folder_of(flags: &ComposeFlags) -> Option<PathBuf> {
         .then_some(directory)
 }
 
-/// The file that Compose would read without `-f`, or else the Dockerfile.
+/// Returns the path of the file that Compose would read in `folder` without `-f`, or else that of
+/// the folder's Dockerfile.
 pub fn default_file(folder: &Path) -> Option<String> {
     files_of_env_file(folder).map(|files| files.first).or_else(|| usual_file(folder))
 }
@@ -389,6 +392,8 @@ impl ComposeInvocation {
             None => modules::stack_name_in(context, &file, &options)?,
         };
         let script_project = if script.is_some() { modules::project(context).ok() } else { None };
+        // Whether an import of cluster.js is the stack that this command selects. The stack's name,
+        // if it has one, must be that of the import or of the script's project.
         let is_base = |(import, base): &&(String, ReadOptions)| {
             let is_named = |name: &String| {
                 base.name == Naming::FromImport(name.clone())
@@ -399,7 +404,8 @@ impl ComposeInvocation {
                         && modules::stack_name_in(context, import, base)
                             .is_ok_and(|name_in_file| name_in_file.as_ref() == Some(name))
             };
-            // A stack without a name in its import is named after its file.
+            // Another file may replace the import only if the import names its stack. Otherwise the
+            // stack's name depends on the file.
             name.as_ref().is_none_or(is_named)
                 && (*import == file || matches!(base.name, Naming::FromImport(_)))
         };
@@ -437,8 +443,8 @@ impl ComposeInvocation {
     }
 }
 
-/// Whether the folder has only a Dockerfile by default, but `-f` or `-p` has given it a project.
-/// Commands without these flags mean that project.
+/// Whether the folder's default file is a Dockerfile, but the folder already runs a project on the
+/// shared node, as after `disco -f other.yaml up`. Commands without flags mean that project.
 fn is_run_by_flags(folder: &Path) -> bool {
     default_file(folder).is_some_and(is_dockerfile)
         && Machine::of_user().is_ok_and(|machine| {

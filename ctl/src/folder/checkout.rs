@@ -17,6 +17,7 @@ const EDITS_MAX: usize = 100;
 #[serde(default)]
 pub struct Checkout {
     commit: String,
+    /// The commit's time, in seconds since 1970.
     committed_s: u64,
     /// The clone lacks older history, as is usual in CI.
     is_shallow: bool,
@@ -24,6 +25,7 @@ pub struct Checkout {
     edits: BTreeSet<String>,
 }
 
+/// The git repository that contains a project folder.
 pub struct Repository {
     folder: PathBuf,
     /// Keeps the digest of an edited file from revealing a secret in it.
@@ -31,8 +33,8 @@ pub struct Repository {
 }
 
 impl Repository {
-    /// Returns `None` outside of a repository. That does not run git, which on macOS would offer to
-    /// install the developer tools.
+    /// Returns the repository that contains `folder`, if any. Looks for `.git` instead of running
+    /// git, because on macOS that could prompt the user to install the developer tools.
     pub fn find(folder: &Path, salt: [u8; 32]) -> Option<Repository> {
         let folder = folder.canonicalize().ok()?;
         let is_inside = folder.ancestors().any(|parent| parent.join(".git").exists());
@@ -64,7 +66,7 @@ impl Repository {
             return None;
         }
 
-        // This fails if a file is deleted but not committed.
+        // `hash-object` fails for a file whose deletion is not committed, which gives `None`.
         let blobs =
             self.git(&[&["-C", repository_root, "hash-object", "--"][..], &paths[..]].concat())?;
         let edits = paths.iter().zip(blobs.lines()).map(|(path, blob)| self.digest(path, blob));

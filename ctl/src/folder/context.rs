@@ -96,11 +96,13 @@ pub struct Context {
     /// The folder of this machine's shared node, if this folder's project runs there. The node's
     /// `.disco/` is then used instead of the project folder's.
     pub node: Option<PathBuf>,
-    /// The folder was written for another cluster, and `--local` runs it on the machine's node.
+    /// Whether this is a local run: the folder was written for another cluster, and `--local` runs
+    /// it on this machine's shared node.
     pub is_local_run: bool,
 }
 
-/// What Compose's flags mean in the folder.
+/// The Compose files and project that a command selects, through flags like `-f` and `-p` or by
+/// default. See `call.rs`.
 #[derive(Clone, Debug, Default)]
 pub struct ComposeInvocation {
     pub flags: ComposeFlags,
@@ -111,7 +113,8 @@ pub struct ComposeInvocation {
     pub replacement: Option<Replacement>,
 }
 
-/// The file that is read for an import of cluster.js.
+/// Replaces one Compose import of cluster.js for a single command: `file` is read instead of
+/// `import`, with the options `reading`.
 #[derive(Clone, Debug)]
 pub struct Replacement {
     pub import: String,
@@ -169,7 +172,8 @@ impl Drop for Lock {
 }
 
 impl Context {
-    /// Returns the context of the shared node's folder, if the project runs on that node.
+    /// Returns the context of the folder that owns the cluster. That is the shared node's folder if
+    /// the project runs on that node, and otherwise this context, unchanged.
     pub fn of_cluster(self) -> Context {
         let Some(folder) = self.node.clone() else { return self };
         let call = ComposeInvocation::default();
@@ -279,7 +283,7 @@ impl Context {
         }
     }
 
-    /// `None`: the folder has no cluster yet.
+    /// Reads `cluster.json`. Returns `None` if the folder has no cluster yet.
     ///
     /// # Errors
     /// `cluster.json` is damaged.
@@ -306,7 +310,8 @@ impl Context {
         }
     }
 
-    /// The cluster, unless it runs on this machine.
+    /// Returns the folder's cluster, unless it runs on this machine. Also returns `None` with
+    /// `--socket`, or if `cluster.json` is missing or damaged.
     pub fn remote_cluster(&self) -> Option<ClusterFile> {
         if self.socket.is_some() {
             return None;
@@ -331,6 +336,9 @@ impl Context {
         Ok(lines.take(limits::NODES_MAX).map(str::to_owned).collect())
     }
 
+    /// Reads the seeds: DNS names or address lists at which to look for the managers if none of the
+    /// stored addresses answers.
+    ///
     /// # Errors
     /// The file exists and cannot be read.
     pub fn seeds(&self) -> Result<Vec<String>, Failure> {
@@ -422,7 +430,9 @@ impl Context {
         self.write(UPGRADED, b"", 0o644)
     }
 
-    /// Writes the key first. So an interruption may leave a key without a certificate, in which
+    /// Stores the folder's key, its certificate, the trusted CAs and the known managers.
+    ///
+    /// The key is written first, so an interruption may leave a key without a certificate, in which
     /// case `disco` requests a certificate for that key. A renewal does not change the key, so the
     /// old and the new certificate both match it.
     pub fn write_identity(&self, identity: &Identity) -> Result<(), Failure> {

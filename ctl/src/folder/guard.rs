@@ -29,7 +29,8 @@ pub fn hide_from_git(folder: &Path) -> io::Result<()> {
     fs::write(path, "*\n")
 }
 
-/// Whether this is a folder with keys of a cluster, which no build and no container may get.
+/// Whether `path` is a folder with a cluster's keys or join token, which no build and no container
+/// may get: any `.disco`, or an output folder of `disco init --image`.
 pub fn has_keys(path: &Path) -> bool {
     let has = |name: &str| path.join(name).exists();
     path.ends_with(STATE_FOLDER)

@@ -271,6 +271,7 @@ fn lines(records: &[Record]) -> Vec<u8> {
 }
 
 impl JournalEntryKind {
+    /// Returns the name of the step that the entry is about, or `""` for the cluster's record.
     fn subject(&self) -> &str {
         match self {
             JournalEntryKind::Cluster { .. } => "",

@@ -33,7 +33,7 @@ use std::{
 const TRACKING_FOLDER: &str = "local-run";
 const RECORD: &str = "record.json";
 const COPIES: &str = "files";
-/// The endings of programs and settings, which people edit and services rarely write.
+/// The extensions of source code and configuration, which people edit and services rarely write.
 const EDITED_EXTENSIONS: &str = "bash c cfg cnf conf cpp cs css erb ex go h hcl htm html ini java js jsx lua \
                       md mjs php pl properties py rb rs scss sh sql svelte template tmpl toml tpl \
                       ts tsx twig vcl vue yaml yml";
@@ -41,14 +41,16 @@ const EDITED_EXTENSIONS: &str = "bash c cfg cnf conf cpp cs css erb ex go h hcl 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Record {
+    /// Whether the run's containers may be running, so that a changed file may be their work.
     is_active: bool,
-    /// The paths that have a copy, like `./data`. None lies inside another.
+    /// The tracked paths, like `./data`, each of which has a saved copy. None lies inside another.
     roots: BTreeSet<String>,
-    /// The [`metadata_hash`] of what the run has made, changed or deleted, by [`key`].
+    /// The files that the run has created, changed or deleted. Maps each path, encoded by `key`, to
+    /// its `metadata_hash` as the run left it.
     written: BTreeMap<String, u64>,
 }
 
-/// The record of a project folder, up to date and locked.
+/// A project folder's record of its local runs. The record is locked while this value exists.
 pub struct LocalRun {
     folder: PathBuf,
     record: Record,
@@ -204,6 +206,7 @@ impl LocalRun {
         (!names.is_empty()).then(|| files.list())
     }
 
+    /// Returns the path of `.disco/local-run`.
     fn home(&self) -> PathBuf {
         self.folder.join(STATE_FOLDER).join(TRACKING_FOLDER)
     }
@@ -216,6 +219,7 @@ impl LocalRun {
         replace_file(&self.home().join(RECORD), &serde_json::to_vec(&self.record)?, 0o600)
     }
 
+    /// Drops the recorded changes under `path`, and deletes its saved copy.
     fn forget(&mut self, path: &str) -> io::Result<()> {
         self.record.written.retain(|name, _| !is_in(path, name));
         remove(&under(&self.copy_folder(), path))
@@ -283,6 +287,8 @@ enum Author {
     Unknown,
 }
 
+/// The state of one comparison of a mounted path with its saved copy. `folder` is the project
+/// folder, and `copies` the folder that holds the saved copies.
 struct Comparison<'a> {
     folder: &'a Path,
     copies: &'a Path,
@@ -291,7 +297,7 @@ struct Comparison<'a> {
     /// For each file that git tracks, whether it differs from the index.
     git: OnceCell<BTreeMap<PathBuf, bool>>,
     written: BTreeMap<String, u64>,
-    /// What the copy must get. `None`: it is deleted.
+    /// The user's changes, to be applied to the saved copy. `None` marks a deleted entry.
     edited: Vec<(PathBuf, Option<Metadata>)>,
     total_user_bytes: u64,
 }
@@ -443,7 +449,7 @@ fn is_binary(path: &Path) -> bool {
     read.is_ok() && start.contains(&0)
 }
 
-/// `None`: the folder cannot be read.
+/// Returns the names in `folder`, or `None` if it cannot be read.
 fn entries(folder: &Path) -> Option<BTreeSet<PathBuf>> {
     fs::read_dir(folder).ok()?.map(|entry| Some(entry.ok()?.file_name().into())).collect()
 }
@@ -511,11 +517,12 @@ fn under(top: &Path, path: &str) -> PathBuf {
     join(top, Path::new(path.trim_start_matches("./")))
 }
 
-/// Unlike `Path::join`, it adds no slash for an empty name.
+/// Like `Path::join`, but adds no trailing slash if `name` is empty.
 fn join(top: &Path, name: &Path) -> PathBuf {
     top.join(name).components().collect()
 }
 
+/// Whether the file that `key` stands for is at or below `path`, such as `./data`.
 fn is_in(path: &str, key: &str) -> bool {
     path_of(key).starts_with(under(Path::new(""), path))
 }

@@ -26,16 +26,18 @@ pub(super) const SHARED_NODE_MARKER: &str = "machine";
 /// files that its `.env` names, without a cluster.js that imports them.
 pub const FOLLOWS_ENV_FILE: &str = "follows-env-file";
 
+/// The current user's shared node. `folder` is the node's folder, whether or not it exists yet.
 pub struct Machine {
     pub folder: PathBuf,
 }
 
+/// The project folder from which a project on the shared node was started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
     pub folder: PathBuf,
     /// The directory of the Compose file. It may differ from `folder`, because of `-f`.
     pub directory: PathBuf,
-    /// See `Context::is_local_run`.
+    /// Whether the project was started with `--local`, from a folder written for another cluster.
     #[serde(default)]
     pub is_local_run: bool,
 }
@@ -54,8 +56,10 @@ impl Owner {
 }
 
 impl Machine {
+    /// Locates the current user's shared node.
+    ///
     /// # Errors
-    /// The user has no home.
+    /// The user has no home folder.
     pub fn of_user() -> Result<Machine, Failure> {
         let missing = || {
             Failure::error("you have no home folder, in which the node keeps its data")
@@ -85,7 +89,8 @@ impl Machine {
             .collect()
     }
 
-    /// Waits until no other command makes or ends the node, or changes the owners.
+    /// Waits for the lock that keeps other commands from creating or removing the node, or changing
+    /// its projects' owners. The lock is held until the returned file is dropped.
     pub fn lock(&self) -> Result<File, Failure> {
         let lock = || {
             fs::DirBuilder::new()

@@ -14,13 +14,14 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Origin {
     /// `None`: git cannot describe what was deployed.
     pub checkout: Option<Checkout>,
-    /// See `Sources::flags`.
+    /// The flags with which the apply chose other files or profiles than cluster.js does, such as
+    /// `-f` and `--profile`.
     pub flags: Vec<String>,
     /// The ports that the version opens to everybody, each with whether it is for UDP. The record
     /// outlasts `disco down`.
     pub ports: BTreeSet<(u32, bool)>,
-    /// For each secret that is not made from variables, the folder that has changed it last. See
-    /// `Known::checkout_id`.
+    /// For each secret that is not made from variables, the id (`Known::checkout_id`) of the folder
+    /// that last changed it.
     pub secret_givers: BTreeMap<String, String>,
 }
 
@@ -35,7 +36,8 @@ impl Origin {
         let document: serde_json::Value = serde_json::from_str(text).unwrap_or_default();
         let mut origin = Origin::deserialize(&document[Origin::KEY]).unwrap_or_default();
 
-        // A removed project leaves its record with its secrets, but its ports count as new again.
+        // This record outlives a removed project, as its secrets do. But opening the project's
+        // ports again must count as new.
         if !stored.has_version {
             origin.ports.clear();
         }

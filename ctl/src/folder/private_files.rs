@@ -6,10 +6,10 @@
 use super::sources::fits;
 use std::collections::BTreeSet;
 
-/// Each `COPY --from` can double the copies of a file.
+/// Limits the tracked copies of a file, because each `COPY --from` can double their number.
 const COPIES_MAX: usize = 64;
 
-/// The names on the way to a file.
+/// A path, split into its components.
 type Names = Vec<String>;
 
 #[derive(Clone, Default)]

@@ -55,8 +55,8 @@ impl Context {
             .map_err(|e| removal_failure(&folder, &e))?
             .filter_map(|e| Some(e.ok()?.path()))
             .collect();
-        // Apart from `cluster.json`, only the provider's file has the extension `.json`, for
-        // example `aws.json`.
+        // In `.disco/`, only `cluster.json` and the provider's file, such as `aws.json`, have the
+        // extension `.json`.
         let is_provider_file =
             |path: &Path| path.extension().is_some_and(|extension| extension == "json");
 

@@ -13,7 +13,8 @@ use std::{
     fs,
 };
 
-/// Without `.json`, which marks the provider's file.
+/// The copy's name in `.disco/`. It holds JSON, but has no `.json` extension, because the removal
+/// of `.disco/` takes a file with that extension for the provider's file.
 const FILE: &str = "setup";
 
 /// Reads and checks the setup script for new machines, which client.js names by `path`. Returns it
@@ -53,10 +54,12 @@ pub fn keep(context: &Context, script: Option<&str>) -> Result<(), Failure> {
     }
 }
 
+/// Whether this folder has ever saved a setup script, even if it has been cleared since.
 pub fn was_ever_set(context: &Context) -> bool {
     context.file(FILE).exists()
 }
 
+/// Returns the setup script that is saved in `.disco`, if any.
 pub fn kept(context: &Context) -> Result<Option<String>, Failure> {
     Ok(context.json::<Option<String>>(FILE)?.flatten())
 }

@@ -37,7 +37,7 @@ const PIECE: usize = 64 * 1024;
 #[derive(Debug)]
 pub struct PackedFiles {
     pub digests: PackedContent,
-    /// See `LocalFiles::fingerprint`.
+    /// A digest of the content that ignores what differs between checkouts, such as file times.
     pub fingerprint: Digest,
     /// Where the files really are, if a link leads out of the project folder.
     pub outside: Option<PathBuf>,
@@ -92,7 +92,8 @@ pub fn resolve_in_project(folder: &Path, path: &str) -> Result<PathBuf, Failure>
 }
 
 impl PackedFiles {
-    /// `path`: the path as cluster.js names it. Returns `None` if there is nothing at this path.
+    /// Packs the file or folder `path`, written as in cluster.js (`./site`). Returns `None` if it
+    /// does not exist.
     ///
     /// # Errors
     /// A file cannot be read or must not be sent, or all files together are too large.
@@ -147,7 +148,7 @@ impl PackedFiles {
         PackedFiles::pack(path, scan, metadata.is_dir(), target_outside_project).map(Some)
     }
 
-    /// What a container sees of a folder that does not exist.
+    /// Packs an empty folder, to be mounted in place of the missing folder `path`.
     ///
     /// # Errors
     /// As [`PackedFiles::of`].
@@ -347,8 +348,8 @@ impl PackedFiles {
     }
 }
 
-/// The owner and group that a file gets in a container. Larger numbers come from a directory
-/// service, and do not exist in a container without root.
+/// Returns the user and group ids that a file gets in a container. An id above 65,535 becomes root:
+/// such ids come from a directory service, and do not exist in a rootless container.
 pub fn owner_of(about: &fs::Metadata) -> (u32, u32) {
     [about.uid(), about.gid()].map(|id| if id <= u16::MAX.into() { id } else { 0 }).into()
 }
@@ -375,7 +376,7 @@ enum Attributes {
 struct Scan {
     /// The device and inode of `.disco`, which may be a link to a folder with another name.
     key_folder_inode: Option<(u64, u64)>,
-    /// See [`PackedFiles::with_copies`].
+    /// Pairs of a path and the saved copy to read instead; see `PackedFiles::with_copies`.
     copies: Vec<(PathBuf, PathBuf)>,
     entries: Vec<Entry>,
     left_out: Vec<PathBuf>,

@@ -64,8 +64,9 @@ impl UploadHistory {
         context.write_secret_json(&file_name(project), &history)
     }
 
-    /// The key that stands for a file of `configs` or `secrets` in place of its path. The same file
-    /// may also be mounted, and has another kind of fingerprint then.
+    /// Returns the history's key for a file of `configs` or `secrets`. It differs from the file's
+    /// path, because the same file may also be a bind mount, whose fingerprint is computed
+    /// differently.
     pub fn key_of(file: &MountedFile) -> String {
         format!("file {}", file.source)
     }

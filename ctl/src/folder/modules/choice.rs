@@ -8,16 +8,20 @@ use proto::v1;
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a service of a Compose file needs, by the names in the project.
+/// What a Compose service depends on. Services appear under their names in the project, like
+/// `blog-db`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceDependencies {
+    /// The services that it waits for (`depends_on`).
     pub after: BTreeSet<String>,
     /// The services in `after` that must run to completion first.
     pub jobs: BTreeSet<String>,
     /// Those of `after` without `required: false`.
     pub required: Vec<String>,
+    /// The services whose mounts it shares (`volumes_from`).
     pub(super) mounts_of: BTreeSet<String>,
     pub secrets: BTreeSet<String>,
+    /// Whether its image is built.
     pub builds: bool,
 }
 
@@ -78,7 +82,8 @@ impl Modules {
         }
     }
 
-    /// The service whose container has this name under Docker, unless that also names a service.
+    /// Returns the service whose container Docker would call `name`. Returns `None` if `name` is
+    /// also the name of a service, which takes precedence.
     pub fn service_of_container(&self, name: &str) -> Option<&String> {
         if self.stack_service(name) != Ok(None) {
             return None;
@@ -86,8 +91,9 @@ impl Modules {
         self.stacks.iter().find_map(|stack| stack.container_names.get(name))
     }
 
-    /// Like [`Modules::stack_service`]. Any other name may be that of a service in cluster.js,
-    /// which only the plan can tell.
+    /// Resolves a service or container name that the user has `typed` to the service's name in the
+    /// project. An unknown name is returned unchanged, because cluster.js may declare that service,
+    /// and only a plan can tell.
     pub fn service(&self, typed: &str) -> Result<String, Failure> {
         let found = self.stack_service(typed)?.or(self.service_of_container(typed).cloned());
         Ok(found.unwrap_or_else(|| typed.to_owned()))
@@ -151,7 +157,8 @@ impl Modules {
         names
     }
 
-    /// Whether a Compose file of the folder has the service, or has had it.
+    /// Whether a deployed `service` belongs to one of the folder's Compose stacks. That includes
+    /// orphans, which a Compose file once declared: they are recognized by the stack's name prefix.
     pub fn is_of_stack(&self, project: &ProjectName, service: &v1::Service) -> bool {
         let name = project.short_name(&service.name);
         let has_prefix =

@@ -28,17 +28,18 @@ pub struct Draft {
     pub modules: Modules,
     pub scope: VersionScope,
     pub files: FileList,
-    /// What the plan says about the files that are not sent.
+    /// Plan entries for the files that a local run has written, and that are therefore not sent.
     pub unsent_files: Vec<PlannedChange>,
-    /// The stacks to which `TakenOver::adjust_draft` has been applied.
+    /// The stacks that have already been adjusted to their record of a migration from Docker, by
+    /// `TakenOver::adjust_draft`.
     pub taken_over: BTreeSet<String>,
     /// The paths of `--send-files`.
     pub sent_paths: Vec<String>,
-    /// `Some`: a person asks for the builds, so they go to the builder even if no file has changed.
+    /// Set if the user explicitly asks for builds, which then run even if no file has changed.
     pub requested_build: Option<BuildFlags>,
     /// The services that get new anonymous volumes.
     pub renewed: BTreeSet<String>,
-    /// Filled in just before the version is sent.
+    /// What the version records about this folder. Filled in just before the version is sent.
     pub origin: Origin,
 }
 
@@ -93,7 +94,7 @@ impl Draft {
         })
     }
 
-    /// Whether the service runs what a `build` makes.
+    /// Whether the service's image comes from a `build`, and not from a registry.
     pub fn is_built(&self, service: &str) -> bool {
         self.modules.needs.get(service).is_some_and(|needs| needs.builds)
             && !self.scope.registry_images.contains_key(service)
@@ -127,7 +128,8 @@ impl Draft {
         mounts.map(|(source, _)| source).filter(|source| source.starts_with('.')).collect()
     }
 
-    /// See `Stack::unprotected`.
+    /// Returns the security settings of the selected services that Disco cannot enforce, such as a
+    /// custom seccomp profile. Each item has the service's name and a message.
     pub fn unprotected(&self) -> impl Iterator<Item = &(String, String)> {
         self.modules.unprotected.iter().filter(|(service, _)| self.concerns(service))
     }
@@ -178,7 +180,8 @@ impl Draft {
         findings
     }
 
-    /// See `ModuleSet::variables`.
+    /// Returns the list of Compose variables that the cluster stores with this version. It does not
+    /// contain their values.
     pub fn manifest(&self) -> Manifest {
         let secrets = self.secrets();
         let is_sent = |name: &String| secrets.contains_key(name);

@@ -64,9 +64,10 @@ fn hint(name: &str) -> String {
     }
 }
 
+/// Collects the names that a module uses and those that it defines, without regard to scopes.
 #[derive(Default)]
 struct Search {
-    /// With the line of the first use.
+    /// Each name that is used, with the line of its first use.
     used: HashMap<Sym, u32>,
     defined: HashSet<Sym>,
 }
@@ -81,7 +82,8 @@ impl Search {
 impl<'ast> Visitor<'ast> for Search {
     type BreakTy = Infallible;
 
-    /// Reached for all identifiers that the other functions do not take.
+    /// Counts an identifier as defined. The methods below intercept uses and property names, so
+    /// what arrives here is mainly declarations.
     fn visit_identifier(&mut self, name: &'ast Identifier) -> ControlFlow<Infallible> {
         self.defined.insert(name.sym());
         ControlFlow::Continue(())

@@ -15,7 +15,8 @@ impl Modules {
         self.images().find(|one| one.build.is_some() && full_name(&one.tag()) == full_name(name))
     }
 
-    /// The name under which the cluster has the build for this service.
+    /// Returns the name that the cluster gives to a service's built image. The `build` is the
+    /// service's own, or that of another service that produces the same tag.
     pub fn name_of_build(&self, image: &ServiceImage) -> Option<String> {
         let build = image.build.as_ref().or_else(|| self.builder_of(&image.tag())?.build.as_ref());
         Some(BuildSpec::read(build?).ok()?.0)

@@ -29,7 +29,7 @@ pub struct Import {
 }
 
 impl Import {
-    /// Whether it is one of JSON or of a text.
+    /// Whether this imports a file as JSON or text, and not as code.
     pub fn is_data(&self) -> bool {
         let given = self.attributes.iter().find(|(key, _)| key == "type");
         disco_script::data_type(&self.specifier, given.map(|(_, kind)| kind.as_str())).is_some()

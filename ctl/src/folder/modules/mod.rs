@@ -53,14 +53,15 @@ use std::{
 
 /// The entry module of a cluster's script.
 pub const ENTRY: &str = "cluster.js";
-/// `cluster.deploy` passes the texts of cluster.js and of a missing `.env` in these. As files, they
-/// would get into images.
+/// In a deploy from git (`cluster.deploy`), these environment variables hold the texts of
+/// cluster.js and `.env`. They are not written into the checkout, where a build could copy them
+/// into an image.
 pub const ENTRY_VARIABLE: &str = "DISCO_DEPLOY_SCRIPT";
 pub const ENV_FILE_VARIABLE: &str = "DISCO_DEPLOY_ENV_FILE";
-/// Names the variables that are also secrets of a preview, for which nobody runs `disco secret
-/// set`.
+/// Lists the environment variables to store as secrets too. This is for previews, for which nobody
+/// runs `disco secret set`.
 pub const SECRETS_VARIABLE: &str = "DISCO_DEPLOY_SECRETS";
-/// The way out if a service asks for a protection that Disco cannot give.
+/// The hint for a service that asks for a security setting that Disco cannot enforce.
 pub const DO_WITHOUT: &str =
     "if the service can do without this protection, take it out of the Compose file";
 /// Size limit for a Compose file, and for each file that it names.
@@ -68,7 +69,8 @@ const COMPOSE_BYTES_MAX: u64 = 1024 * 1024;
 /// If the modules are too large, the error names this many of the largest ones.
 const NAMED: usize = 3;
 
-/// What was read from the folder.
+/// A project's configuration as read from its folder: cluster.js, the modules that it imports, and
+/// the stacks of its Compose files.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Modules {
     /// The source text of each module. The key is the module's path inside the folder, or its
@@ -79,43 +81,46 @@ pub struct Modules {
     pub secrets: BTreeMap<String, Vec<u8>>,
     /// Maps the name of each of these secrets to the name of its stack.
     pub secret_owners: BTreeMap<String, String>,
-    /// See `Stack::uses`.
+    /// For each secret, the byte ranges in its value that came from variables.
     uses: BTreeMap<String, Vec<VariableUse>>,
     pub variables: Findings,
-    /// What the Compose files were read with.
+    /// What was known about the variables when the Compose files were read: those that the cluster
+    /// stores, this folder's record of its last deploy, and the command's flags.
     pub known: Known,
     /// The names of the variables whose values came from the environment of `disco`, for a Compose
     /// file or for `disco/env`.
     pub shell_variables: BTreeSet<String>,
-    /// See `Stack::build_values`.
+    /// The values from variables that builds need, which may be confidential.
     pub build_values: BTreeMap<String, String>,
-    /// See `Stack::mounts`.
+    /// For each mounted path of the project folder, the Compose file and line that mounts it.
     pub mounts: BTreeMap<String, String>,
-    /// See `Stack::outside_files`.
+    /// The files outside of the project folder that were read for the Compose files.
     pub outside_files: BTreeSet<PathBuf>,
     /// Warnings about the parts of the Compose files that have no effect.
     warnings: Vec<String>,
-    /// See `Stack::unprotected`.
+    /// The security settings that Disco cannot enforce, each as a service's name and a message.
     pub unprotected: Vec<(String, String)>,
     /// Whether a Compose file is among the modules.
     pub has_stacks: bool,
     pub stacks: Vec<Stack>,
-    /// What `disco project fetch` needs beside `texts`.
+    /// The original Compose files, which `disco project fetch` needs in addition to `texts`.
     pub sources: sources::Sources,
-    /// What the files say. A command adds to it in its [`Draft`].
+    /// The deploy settings that come from the Compose files, such as pull policies. A `Draft`
+    /// starts with these, and adds the command's own.
     pub file_scope: VersionScope,
-    /// For each service that the Compose files start.
+    /// The dependencies of each service that the Compose files start.
     pub needs: BTreeMap<String, choice::ServiceDependencies>,
-    /// See `Stack::restarts`.
+    /// Whether a service has a `restart` policy with which Docker would start it at boot.
     pub restarts: bool,
     /// Maps the name of each service of the Compose files, whatever its profile, to the name of its
     /// stack.
     pub stack_services: BTreeMap<String, String>,
-    /// See `Stack::private_volumes`.
+    /// The Compose volumes that have neither `external` nor `name`, and so belong to one stack.
     pub private_volumes: Vec<String>,
 }
 
 impl Modules {
+    /// Whether the project folder has a cluster.js.
     pub fn are_there(context: &Context) -> bool {
         context.folder.join(ENTRY).symlink_metadata().is_ok()
     }
@@ -383,7 +388,7 @@ pub fn variable(context: &Context, name: &str) -> Result<Option<String>, Failure
     variable_in(&folder, &files, name)
 }
 
-/// Like [`variable`], with these files, or else with `.env`.
+/// Like `variable`, but reads the env `files`, or the `.env` in `folder` if there are none.
 pub(super) fn variable_in(
     folder: &Path,
     files: &[PathBuf],

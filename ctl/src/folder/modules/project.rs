@@ -153,8 +153,8 @@ pub fn exported(source: &str) -> Result<Option<String>, ProjectScanError> {
     Ok(Some(name))
 }
 
-/// Whether the words `export`, `const` or the like, and `project` follow each other, in whatever
-/// lines.
+/// Whether `text` seems to contain `export const project` or the like, even if it is spread over
+/// several lines.
 fn declares(text: &str) -> bool {
     text.split_whitespace()
         .collect::<Vec<_>>()

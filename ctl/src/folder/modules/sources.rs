@@ -24,7 +24,8 @@ const UNPACKED_BYTES_MAX: u64 = 64 << 20;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Sources {
-    /// See `Stack::sources`.
+    /// The files that were read, by their paths in the project folder. Only Compose files and
+    /// `configs` have their text, because the others hold variables and secrets.
     pub files: BTreeMap<String, Option<String>>,
     /// The names of the variables whose values came from the shell.
     pub variables: BTreeSet<String>,

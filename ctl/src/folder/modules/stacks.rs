@@ -85,7 +85,8 @@ fn import_of(text: &str, name: &str) -> Option<imports::Import> {
     imports::imports(text).ok()?.into_iter().find(is_it)
 }
 
-/// A cluster.js that runs one stack. `import`: what follows `from`.
+/// Generates a cluster.js that runs one stack as `project`. `import` is the text after `from` in
+/// its import statement, such as `"./compose.yaml"`.
 pub(in crate::folder) fn script_for(project: &ProjectName, import: &str) -> String {
     let export = if project.is_first() {
         String::new()

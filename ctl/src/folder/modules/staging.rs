@@ -11,11 +11,11 @@ use disco_model::projects::{project::ProjectName, site::SITE_SERVICE};
 use serde_json::{Value, json};
 use std::{env, fs};
 
-/// `cluster.deploy` tells the app its address in these.
+/// In a deploy from git (`cluster.deploy`), these variables tell the app its domain and URL.
 pub const HOST_VARIABLE: &str = "DEPLOY_DOMAIN";
 pub const URL_VARIABLE: &str = "DEPLOY_URL";
-/// `cluster.deploy` passes its option `public`, and the names for `CommandOverrides::build_args`,
-/// in these variables.
+/// In these variables, `cluster.deploy` passes its option `public` (the site's domain), and the
+/// names of the variables to hand to a Dockerfile's `ARG`s.
 pub const SITE_VARIABLE: &str = "DISCO_DEPLOY_PUBLIC";
 pub const BUILD_ARGS_VARIABLE: &str = "DISCO_DEPLOY_BUILD_ARGS";
 

@@ -9,12 +9,15 @@ use boa_ast::{
 use boa_interner::Sym;
 use std::{collections::BTreeSet, convert::Infallible, ops::ControlFlow};
 
+// The texts of the three warnings.
 const REST: &str = "unlike in Node, the rest (`...`) also gets the property that has a nested \
                     pattern; take that property apart in a second statement";
 const OPERAND: &str = "unlike in Node, the variable on the left of the operator may already have \
                        the value that the right side gives it; change it in a statement of its own";
 const META: &str = "`import.meta` is empty; to read a file of this folder, import it";
 
+/// Returns a warning for each piece of code in `module`, the parsed `file`, that behaves
+/// differently than in Node.js.
 pub fn warnings(file: &str, module: &Module) -> Vec<String> {
     let mut search = Search::default();
     let ControlFlow::Continue(()) = search.visit_module(module);

@@ -17,23 +17,23 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-/// A larger file counts by its size and its ctime, so that a plan stays fast. Its mtime would not
-/// do: reproducible builds give each file the same.
+/// Larger files are not hashed, so that a plan stays fast. They are compared by size and ctime. The
+/// mtime would not do, because reproducible builds give every file the same one.
 const READ_BYTES_MAX: u64 = 1024 * 1024;
 /// A file that is younger than a tick of its file system's clock could change again and keep its
 /// times. These bound that tick, with and without fractions of a second.
 const FINE_TICK: Duration = Duration::from_millis(50);
 const COARSE_TICK: Duration = Duration::from_secs(2);
-/// Begins a stored listing, and changes with its form.
+/// The start of a stored listing, with the version of its format.
 const FORM: &[u8] = b"listing 1\0";
-/// The bits of a mode with the type, and two of the types.
+/// The mask for the file type in a mode, and the types of folders and regular files.
 const TYPE: u32 = 0o170_000;
 const FOLDER: u32 = 0o040_000;
 const FILE: u32 = 0o100_000;
 
 pub struct Listing {
     folder: PathBuf,
-    /// In the order of the walk.
+    /// In the order of the walk: sorted by name, each folder before its content.
     entries: Vec<Entry>,
     /// The folders with a cluster's keys that the ignore file does not exclude.
     pub(super) keys: Vec<PathBuf>,
@@ -41,14 +41,15 @@ pub struct Listing {
 
 #[derive(Clone)]
 struct Entry {
-    /// Inside the folder.
+    /// The path relative to the listing's folder.
     path: OsString,
     mode: u32,
     /// A hash of the file's metadata, which differs after each change. It is 0 if the file has
     /// changed so recently that another change might keep its timestamps.
     stamp: u64,
-    /// What stands for the content. `None`: it cannot be read.
+    /// The text by which contents are compared; see `content_of`. `None` if the file is unreadable.
     content: Option<String>,
+    /// Whether the file holds secrets, like `.env`.
     is_private: bool,
 }
 
@@ -67,7 +68,7 @@ type KeyAndPart = (PathBuf, Vec<String>);
 /// Caches the listings of build contexts, so that a command walks each folder only once.
 #[derive(Default)]
 pub struct Listings {
-    /// Where they are stored. `None`: nowhere.
+    /// The folder in which listings are cached between commands. With `None`, they are not saved.
     store: Option<PathBuf>,
     walked: Mutex<BTreeMap<KeyAndPart, Arc<Listing>>>,
 }
@@ -109,6 +110,8 @@ impl Listings {
         Ok(walked.entry(key_and_part).or_insert(Arc::new(listing)).clone())
     }
 
+    /// Clears the in-memory listings, so that the folders are walked again. Call this after
+    /// changing an ignore file.
     pub(super) fn forget(&self) {
         self.walked.lock().expect("no walk has panicked").clear();
     }
@@ -289,12 +292,13 @@ impl Listing {
         Difference { deleted: Vec::from_iter(deleted), changed }
     }
 
-    /// Adds these of its paths to an archive, below the folder `top`.
+    /// Writes the listing's folder and the given `paths` in it to a tar archive, under the name
+    /// `top`.
     ///
     /// # Errors
     /// A file cannot be read, or the archive cannot be written.
     pub fn pack(&self, paths: &[PathBuf], top: &Path, to: &mut impl Write) -> io::Result<()> {
-        // The folder itself may be named by a link.
+        // The `.` makes `pack` follow a link, in case the folder's path is one.
         pack(&self.folder.join("."), top, to)?;
         paths.iter().try_for_each(|path| pack(&self.folder.join(path), &top.join(path), to))
     }

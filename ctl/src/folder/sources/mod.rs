@@ -22,17 +22,18 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The header of a file in an archive has eleven octal digits for its size.
+/// The size limit for a file in a tar archive, whose header has eleven octal digits for the size.
 const PACKED_BYTES_MAX: u64 = 1 << 33;
 
+/// A local build context: a folder, and the rules for which of its files a build gets.
 pub struct Sources {
     folder: PathBuf,
     /// The files in which builders look for what to leave out. Each builder takes the first that it
     /// knows and finds.
     ignore_files: [PathBuf; 3],
-    /// Its path in the folder, as one name.
+    /// The Dockerfile's path in the folder, with slashes escaped so that it is a single file name.
     dockerfile: String,
-    /// Only what these patterns match counts. Empty: all does.
+    /// Limits the context to the files that match these patterns. Empty means all files.
     part: Vec<String>,
 }
 
@@ -74,8 +75,10 @@ impl Sources {
         if self.part.is_empty() { ignore_file.clone() } else { ignore_file.join(&self.dockerfile) }
     }
 
+    /// Reads the patterns of the ignore file that applies.
+    ///
     /// # Errors
-    /// The list cannot be read.
+    /// That file exists and cannot be read.
     pub fn ignored(&self) -> io::Result<Patterns> {
         Patterns::read(&self.folder, self.ignore_file())
     }

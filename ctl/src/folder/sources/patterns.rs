@@ -9,13 +9,14 @@ use std::{
 };
 
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
-/// Each `**` inside a name doubles the forms of a pattern. Beyond this many, it counts as `*`.
+/// Limits how many alternatives a pattern is expanded into, because each `**` inside a name doubles
+/// them. Beyond this limit, such a `**` counts as `*`.
 const FORMS_MAX: usize = 16;
 
 pub struct Patterns {
     /// The folder to which they are relative. Nothing outside of it matches.
     top: PathBuf,
-    /// Whether each is an exception (`!`), and its parts.
+    /// For each pattern, whether it is an exception (`!`), and its path components.
     lines: Vec<(bool, Vec<String>)>,
 }
 
@@ -51,7 +52,8 @@ fn match_next_name(parts: &[String], name: &str, matched: &mut Vec<bool>, next: 
 }
 
 impl Patterns {
-    /// A file that does not exist has none.
+    /// Reads the patterns in an ignore `file`, relative to the folder `top`. A missing file gives
+    /// no patterns.
     ///
     /// # Errors
     /// It cannot be read.

@@ -3,7 +3,8 @@
 use crate::folder::files::read_whole;
 use std::{fs::Metadata, path::Path};
 
-/// These words mark an env file without real values.
+/// An env file with one of these words in its name, like `.env.example`, is assumed to have no real
+/// values.
 const SAMPLES: [&str; 6] = ["example", "sample", "template", "dist", "defaults", "test"];
 const KEY_FILE_BYTES_MAX: u64 = 16 * 1024;
 
