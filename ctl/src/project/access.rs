@@ -8,7 +8,7 @@ use crate::{
 use disco_model::{base::address_range::AddressRange, cluster::node::PORT};
 use proto::v1;
 
-/// How the sources that may reach the nodes' port differ from the wanted ones.
+/// How the address ranges that may reach the nodes' port differ from those in `allow`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessChanges {
     pub open: Vec<String>,

@@ -63,8 +63,8 @@ pub async fn through(
     take(project, &identity, &addresses)
 }
 
-/// Like [`connect_when_up`], for a node on another machine. Each connection costs a login and a
-/// `sudo` there, which can take many seconds. So one attempt gets all the time.
+/// Like `connect_when_up`, for a node on another machine. Each connection costs a login and a
+/// `sudo` there, which can take many seconds. So a single attempt may use all of `FIRST_NODE_MAX`.
 ///
 /// # Errors
 /// The node has not issued a certificate after [`FIRST_NODE_MAX`].

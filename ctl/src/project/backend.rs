@@ -78,13 +78,17 @@ pub trait ProviderBackend: Sync {
         Ok(managers.addresses.clone())
     }
 
+    /// Implements `cluster.set_key_pair()` of client.js, which names the SSH keys for the machines.
     async fn set_key_pair(
         &self,
         project: &mut Project,
         private: &str,
         public: &str,
     ) -> Result<(), Failure>;
+    /// Implements `cluster.start_instance(args)` of client.js, which provides the first machine.
     async fn start_instance(&self, project: &mut Project, args: &Value) -> Result<Value, Failure>;
+    /// Implements `cluster.ssh_install()` of client.js: installs the first node, and gets this
+    /// folder's certificate from it.
     async fn ssh_install(&self, project: &mut Project) -> Result<(), Failure>;
     /// Returns an address that stays the same when the leader changes. If the provider has no such
     /// address, returns the first machine's address.
@@ -99,7 +103,7 @@ pub trait ProviderBackend: Sync {
         false
     }
 
-    /// The nodes whose backups of volumes `scale` may delete.
+    /// Returns the nodes whose backups may be deleted if the cluster is scaled to `nodes` nodes.
     fn endangered<'a>(
         &self,
         _context: &Context,
@@ -214,8 +218,8 @@ pub trait ProviderBackend: Sync {
         Ok(Vec::new())
     }
 
-    /// Lets the nodes create and move the wanted disks, and no larger ones. Returns the change as a
-    /// line of a plan.
+    /// Lets the nodes create and move the declared disks, but no larger ones. Returns the change as
+    /// a line of a plan, or `None` if none is needed. Only `Mode::Apply` carries it out.
     fn permit_disks(
         &self,
         _: &Context,
@@ -225,18 +229,20 @@ pub trait ProviderBackend: Sync {
         Ok(None)
     }
 
-    /// Makes the bucket of `to: "s3"`, and lets the nodes use it. Returns lines for the user;
-    /// `None`: this folder cannot do that.
+    /// Creates the backup bucket that `to: "s3"` asks for, and lets the nodes use it. Returns
+    /// messages for the user, or `None` if this folder cannot create buckets.
     fn make_bucket(&self, _: &Context, _name: &str) -> Result<Option<Vec<String>>, Failure> {
         Ok(None)
     }
 
-    /// The user's credentials at AWS, before there is a cluster.
+    /// Returns an AWS client with the user's credentials, or `None` for another provider. A restore
+    /// uses it to read a bucket before there is a cluster.
     fn aws_client(&self, _: &Context, _: &Options) -> Result<Option<sigv4_ec2::Client>, Failure> {
         Ok(None)
     }
 
-    /// The logins of the machines that exist before a bootstrap.
+    /// Returns the SSH logins of the servers that exist before a bootstrap. A restore looks for
+    /// backups on them.
     fn servers(
         &self,
         _: &Context,
@@ -246,8 +252,9 @@ pub trait ProviderBackend: Sync {
         Ok(Vec::new())
     }
 
-    /// Prepares the buckets of `to: "s3"` for a restore. Returns the user's credentials for the old
-    /// ones.
+    /// Prepares a restore from the buckets that Disco created for `to: "s3"`: lets the new nodes
+    /// read them, and points the backup to the new cluster's bucket. Returns an AWS client with the
+    /// user's credentials, which can read the old buckets.
     fn adopt_buckets(
         &self,
         _: &mut Project,

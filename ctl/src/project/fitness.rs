@@ -15,12 +15,14 @@ use std::ops::RangeInclusive;
 const KERNEL_MIN: (u32, u32) = (5, 12);
 const DISK_FREE_MIN: u64 = 1 << 30;
 const MEMORY_FREE_MIN: u64 = 64 << 20;
-/// A larger machine needs swap only if less than a tenth of its memory is left.
+/// A machine with at most this much memory is advised to add swap. A larger one gets that advice
+/// only if less than a tenth of its memory is free, or if it has run out.
 const SMALL_MEMORY: u64 = 2 << 30;
 /// The same limit as the cluster has for its nodes.
 const CLOCK_OFF_MAX_MS: u64 = 10_000;
 
-/// The code of the finding that a bootstrap shows for every provider.
+/// The code of the finding that a machine lacks the cgroup memory controller. It is the only
+/// finding that a bootstrap shows for the provider `local`.
 pub const MEMORY_CONTROLLER: &str = "memory_controller";
 
 /// A shell script that prints what [`MachineFacts::parse`] reads. It needs no privileges.
@@ -40,9 +42,9 @@ for tool in useradd setpriv sha256sum; do command -v $tool >/dev/null || echo "m
 /// What is known about a machine. Sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MachineFacts {
-    /// Empty: unknown, and then so are the controllers.
+    /// The kernel's version. If it is empty, both the kernel and the `controllers` are unknown.
     pub kernel: String,
-    /// Those of cgroup v2. `None`: the machine does not use it.
+    /// The available cgroup v2 controllers. `None` if the machine does not use cgroup v2.
     pub controllers: Option<String>,
     pub disk_free: Option<u64>,
     pub memory_free: Option<u64>,
@@ -50,7 +52,7 @@ pub struct MachineFacts {
     pub swap: Option<u64>,
     /// How many user ids it has. An unprivileged system container usually has 65,536.
     pub user_ids: Option<u64>,
-    /// It has the problem `node_out_of_memory`.
+    /// Whether the machine's node reports the problem `node_out_of_memory`.
     pub has_run_out: bool,
     /// How far its clock is ahead of this machine's clock.
     pub ahead_ms: i64,

@@ -18,7 +18,7 @@ use std::{collections::BTreeSet, net::SocketAddr};
 pub struct Folders<'a> {
     node: &'a v1::Node,
     mounted_folders: Vec<(&'a String, &'a v1::Tie)>,
-    /// The nodes whose copies count.
+    /// The other nodes whose copies are compared with this node's folders.
     others: Vec<&'a v1::Node>,
 }
 
@@ -107,7 +107,8 @@ impl<'a> Folders<'a> {
     }
 }
 
-/// Whether the node has files at this path that would be lost with it. `None`: it cannot tell.
+/// Whether `node` has files at `path` that would be lost with it. Returns `None` if the node cannot
+/// list them.
 pub async fn has_own_files(client: &mut Client, node: &v1::Node, path: &str) -> Option<bool> {
     checksums_of_unshared_files(client, node, path).await.ok().map(|sums| sums != EMPTY)
 }

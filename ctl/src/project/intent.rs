@@ -4,7 +4,7 @@
 use crate::terminal::message::Failure;
 use serde_json::Value;
 
-/// The steps of client.js, as a rehearsal has recorded them.
+/// The steps that client.js will request, as recorded by a dry run of the script.
 #[derive(Clone, Debug, Default)]
 pub struct PlannedSteps {
     /// The arguments of `start_instance`; null if client.js does not call it.
@@ -30,7 +30,7 @@ pub struct PreflightReport {
 /// One thing that is wrong, or that could not be checked.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    /// What a program can decide on. docs/reference/aws.md lists the codes.
+    /// A machine-readable name for the finding. docs/reference/aws.md lists the codes.
     pub code: &'static str,
     /// Whether `disco bootstrap` stops because of it. Otherwise it is a warning.
     pub stops: bool,

@@ -69,7 +69,7 @@ pub struct Project {
     pub skips_steps: bool,
     /// Set by `disco restore`, until the cluster has the backup.
     pub backup: Option<ClusterBackup>,
-    /// What `disco restore` has found beside `backup`.
+    /// What `disco restore` has found out about the backup locations while it looked for `backup`.
     pub places: restore::RestorePlaces,
     /// Replaces `backup` once the cluster has accepted the backup.
     pub restored: Option<restore::RestoreSource>,
@@ -78,8 +78,8 @@ pub struct Project {
     /// A step of client.js that has failed after the cluster got its backup. The restore goes on
     /// with the nodes that it has.
     pub failed_step: Option<Failure>,
-    /// What client.js is going to ask for, as far as a rehearsal has shown it. Only set if
-    /// [`ProviderBackend::checks_intent`].
+    /// The steps that client.js will request, as far as a dry run of it has shown them. Set only if
+    /// `ProviderBackend::checks_intent` is true.
     pub intent: PlannedSteps,
     /// The address ranges through which this machine reaches the nodes, and which the user has
     /// agreed to close. They stay open until the bootstrap no longer needs the cluster.
@@ -333,6 +333,8 @@ impl Project {
         sites(&self.settled()?.cluster.provider)
     }
 
+    /// Returns the folder's cluster, with its journal and provider.
+    ///
     /// # Errors
     /// `init()` of client.js has not returned a cluster yet.
     pub fn settled(&mut self) -> Result<&mut Settled, Failure> {
@@ -466,6 +468,8 @@ impl Project {
         Ok(self.client.as_mut())
     }
 
+    /// Like `client`, but fails if there is none yet.
+    ///
     /// # Errors
     /// This folder has no certificate yet, because no instance was started.
     pub fn cluster_client(&mut self) -> Result<&mut Client, Failure> {
@@ -475,7 +479,8 @@ impl Project {
         })
     }
 
-    /// Like [`Project::cluster_client`]. The next call makes a new client.
+    /// Like `cluster_client`, but hands the client over to the caller. The project creates a new
+    /// one when it next needs one.
     pub fn take_client(&mut self) -> Result<Client, Failure> {
         self.cluster_client()?;
         Ok(self.client.take().expect("`cluster_client` has made it"))
@@ -544,8 +549,8 @@ impl Project {
         self.context.remember(status, &managers.ids, &addresses)
     }
 
-    /// Removes `.disco/` if neither a cluster nor an instance was created, so that a failed first
-    /// bootstrap leaves no files. Best effort.
+    /// Removes all of `.disco/` if the folder has neither a cluster nor a local instance, so that a
+    /// failed first bootstrap leaves no files. Best effort.
     pub fn leave_no_trace(self) {
         if self.settled.is_none() && !self.context.file("instances").exists() {
             let _ = self.context.remove_disco(self.lock);

@@ -9,7 +9,8 @@ use crate::{
     terminal::{message::Failure, prompt::ask},
 };
 
-/// The name under which the journal records the number of a call. The first call has position 1.
+/// Returns the journal's step name for the argument of a call of `cluster.scale()`. `position`
+/// counts the calls in client.js from 1.
 fn call_step(position: u32) -> String {
     format!("scale: call {position}")
 }

@@ -39,13 +39,14 @@ pub struct RestorePlaces {
     /// New access keys for the buckets that refuse the backup's keys, each with the name of its
     /// secret.
     pub new_keys: Vec<(SecretName, SecretValue)>,
-    /// A path in `.disco/`, and the encrypted backup. A repeated restore goes on with that file,
-    /// although the place may have a newer one by then.
+    /// The path in `.disco/` at which to save the chosen backup, and its encrypted content. A
+    /// repeated restore continues with that file, even if the backup location has a newer one.
     pub chosen: Option<(String, Vec<u8>)>,
 }
 
+/// What a restore remembers of the backup once the cluster has accepted it.
 pub struct RestoreSource {
-    /// The backup's state, as the cluster has got it.
+    /// The backup's state, as it was sent to the cluster.
     pub state: State,
     pub images: Option<Arc<StoredImages>>,
 }

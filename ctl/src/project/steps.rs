@@ -15,7 +15,7 @@ use std::time::Duration;
 const SCALE: &str = "scale";
 /// How long a cluster in a cloud may take to answer before it is scaled.
 const LEADER_MAX: Duration = Duration::from_secs(20);
-/// For a look at a cluster that may be down.
+/// Short time limits, for checking on a cluster that may be down.
 pub const BRIEFLY: TimeLimits =
     TimeLimits { if_reachable: Duration::from_secs(3), if_unreachable: Duration::from_millis(500) };
 
