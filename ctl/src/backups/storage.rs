@@ -23,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-/// No file that `disco` reads from a place is longer.
+/// The size limit for reading a file from a backup location.
 const FILE_BYTES_MAX: u64 = BACKUP_BYTES_MAX as u64;
 const PAGES_MAX: usize = 10_000;
 /// A shell script that gives a cluster's backup folder to the node's user, whose id may differ from
@@ -35,7 +35,7 @@ old=$(stat -c %u "$path"); [ "$old" != "$new" ] || exit 0
 chown -hR disco "$path""#;
 
 pub enum Storage {
-    /// With the prefix of the place's keys.
+    /// A bucket, and the prefix of the location's keys in it.
     Bucket(S3, String),
     /// A folder of this machine.
     Folder(PathBuf),
@@ -50,7 +50,8 @@ impl Storage {
         Storage::Bucket(s3.on_retry(say_retry), prefix)
     }
 
-    /// Ignores the bucket's endpoint: a backup does not get to say where the user's credentials go.
+    /// Opens a bucket at AWS with the user's credentials. Ignores the endpoint in `bucket`, so that
+    /// a backup cannot direct those credentials to another server.
     pub fn at_aws(bucket: &Bucket, aws: &sigv4_ec2::Client) -> io::Result<Storage> {
         let (name, prefix) = split(bucket);
         let s3 = aws.objects(&bucket.region, name).map_err(io::Error::other)?;
@@ -189,6 +190,7 @@ fn say_retry(error: &io::Error, pause: Duration) {
     Out::new(false).say(plain(&format!("{error}; trying again in {} s", pause.as_secs())));
 }
 
+/// Splits a bucket's path into the bucket's name and a key prefix, which is empty or ends with `/`.
 fn split(bucket: &Bucket) -> (&str, String) {
     match bucket.path.split_once('/') {
         Some((name, folder)) => (name, format!("{folder}/")),
@@ -196,6 +198,7 @@ fn split(bucket: &Bucket) -> (&str, String) {
     }
 }
 
+/// Runs a shell `script` on the server, with `$path` set to `top/path`, and returns its output.
 fn run(machine: &Machine, top: &str, path: &str, script: &str) -> io::Result<String> {
     let output =
         smol::block_on(machine.with_path(&format!("{top}/{path}"), script, 2 * BACKUP_BYTES_MAX));
