@@ -49,7 +49,8 @@ impl Build {
         build
     }
 
-    /// The folder for a value of `from`. Returns `None` for a stage, an image or an address.
+    /// Returns the local folder of the context that a `--from` value names; `""` is the main
+    /// context. Returns `None` for a stage, an image or a remote context.
     pub fn folder(&self, from: &str) -> Option<&Path> {
         self.contexts.get(from).map(Path::new).filter(|path| path.is_absolute())
     }

@@ -10,8 +10,8 @@ use disco_compose::dockerfile_syntax::{Instruction, unquote};
 use std::{fs, path::Path};
 
 const WILDCARDS: [char; 3] = ['*', '?', '['];
-/// The characters that Buildah would interpret in a here-document, and arguments that stand for
-/// them.
+/// The characters that Buildah would interpret in a here-document. `LETTER_ARGUMENTS` declares a
+/// build argument for each of them, in the same order.
 const LETTERS: &str = r#""'\$"#;
 const LETTER_ARGUMENTS: &str =
     r#"DISCO_LETTER_1='"' DISCO_LETTER_2="'" DISCO_LETTER_3="\\" DISCO_LETTER_4='$'"#;

@@ -7,7 +7,8 @@
 use super::rewriter::Rewriter;
 use std::collections::BTreeMap;
 
-/// BuildKit takes `$` with one of these for a variable, which is never set.
+/// The shell's special parameters, as in `$@`. BuildKit treats them as variables that are never
+/// set.
 const SPECIAL_PARAMETERS: [char; 7] = ['@', '*', '#', '?', '-', '$', '!'];
 /// How deeply the defaults in `${A:-${B:-c}}` are followed.
 const DEPTH_MAX: usize = 32;

@@ -31,7 +31,8 @@ pub struct Stage {
     /// Whether the current user is known to be root.
     pub is_root: bool,
     pub shell: Option<Vec<String>>,
-    /// The variables that the Dockerfile has set. A value lacks what comes from the base image.
+    /// The variables that the Dockerfile has set. The base image's variables are unknown here, so a
+    /// value that refers to one lacks that part.
     pub values: BTreeMap<String, String>,
     /// The variables that `ENV` has set, and those of them that a later `ARG` overrides.
     pub env_names: BTreeSet<String>,
@@ -62,7 +63,8 @@ pub struct Rewriter<'a> {
     pub finished_stages: Vec<Stage>,
     /// The values of the arguments before the first stage.
     pub globals: BTreeMap<String, String>,
-    /// For each given or global argument, a text that changes whenever its value may change.
+    /// For each `--build-arg` and each global argument, a text that changes whenever its value may
+    /// change. These go into the cache keys of `ARG` steps.
     pub fingerprints: BTreeMap<String, String>,
     pub output: Output,
 }
@@ -93,7 +95,8 @@ impl<'a> Rewriter<'a> {
         self.finished_stages.iter().rfind(has_name)
     }
 
-    /// If this value of `from` means a stage, returns the name as its `FROM` spells it.
+    /// If `from`, the value of a `--from`, names an earlier stage, returns the name as that stage's
+    /// `FROM` spells it. A local build context of the same name takes precedence.
     pub fn canonical_stage_name(&self, from: &str) -> Option<String> {
         if self.build.folder(from).is_some() { None } else { self.stage_named(from)?.name.clone() }
     }
@@ -125,7 +128,7 @@ impl<'a> Rewriter<'a> {
         });
     }
 
-    /// Appends a `RUN` step that does nothing, on behalf of this line.
+    /// Appends a `RUN` step that does nothing, attributed to `line` of the original Dockerfile.
     pub fn insert_empty_run(&mut self, line: usize) {
         let operands = format!(r#"["{TOOLS_DIR}/busybox", "true"]"#);
         self.emit(&Instruction { line, verb: "RUN".into(), operands, ..Default::default() });

@@ -4,7 +4,7 @@ use super::{expansion::evaluate, rewriter::Rewriter};
 use disco_compose::dockerfile_syntax::{Directive, Instruction, split_words};
 use serde_json::Value;
 
-/// Buildah reads lines of at most 64 KiB.
+/// The most ports to put into one `EXPOSE` step, because Buildah reads lines of at most 64 KiB.
 const PORTS_PER_STEP: usize = 4096;
 
 /// Warns about the Dockerfile's parser directives that Buildah ignores: a custom `# syntax=`
@@ -63,6 +63,8 @@ pub fn expose(rewriter: &mut Rewriter, step: Instruction) {
     }
 }
 
+/// Expands one word of `EXPOSE` into single ports: `8080:80-81/UDP` gives `80/udp` and `81/udp`.
+/// Returns `None` if a port number is invalid.
 fn single_ports(word: &str) -> Option<Vec<String>> {
     let (mapping, protocol) = word.split_once('/').unwrap_or((word, "tcp"));
     let range = mapping.rsplit(':').next()?;

@@ -63,6 +63,8 @@ pub fn user(rewriter: &mut Rewriter, step: &Instruction) {
     rewriter.emit(step);
 }
 
+/// Emits a `WORKDIR` step. Unless the user is known to be root, notes that the folder must still be
+/// created with the right owner; see `create_workdir`.
 pub fn workdir(rewriter: &mut Rewriter, step: &Instruction) {
     if !rewriter.stage.is_root {
         rewriter.stage.pending_workdir = Some(step.line);
@@ -78,6 +80,8 @@ pub fn create_workdir(rewriter: &mut Rewriter) {
     }
 }
 
+/// Warns if `used` and the stage name `declared` differ only in case. BuildKit would find that
+/// stage, but Buildah does not.
 fn check_case(rewriter: &mut Rewriter, used: &str, declared: &str) {
     if used != declared && used.eq_ignore_ascii_case(declared) {
         rewriter.warn(&format!("on a node, `{used}` does not name the stage `{declared}`"));

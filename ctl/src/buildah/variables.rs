@@ -168,7 +168,8 @@ fn override_env(rewriter: &mut Rewriter, argument: &Argument, value: &str) -> Op
     })
 }
 
-/// Gives the variables that arguments have overridden their own values again.
+/// At the end of a stage, restores the `ENV` values that `override_env` has replaced with those of
+/// arguments, so that the image keeps the original ones.
 pub fn restore_overridden(rewriter: &mut Rewriter) {
     let names = std::mem::take(&mut rewriter.stage.overridden);
     if !names.is_empty() {
