@@ -12,18 +12,20 @@ use std::{
     time::Duration,
 };
 
-/// How long to wait for another answer.
+/// How long a sender's outgoing socket stays open without an answer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 const DATAGRAM_BYTES_MAX: usize = 64 * 1024;
 
 /// For each sender, the socket that forwards its datagrams.
 type Senders = Rc<RefCell<BTreeMap<SocketAddr, Rc<Async<UdpSocket>>>>>;
 
-/// Forwards the datagrams that arrive at `socket`, and their answers, for ever. Datagrams that
-/// cannot be sent are dropped, which UDP allows.
+/// Runs a UDP proxy for ever: forwards the datagrams that arrive at `socket` to a target, and
+/// returns the target's answers to their senders. Datagrams that cannot be sent are dropped, which
+/// UDP allows.
 ///
-/// `connect` creates the outgoing socket for a new sender. At most `senders_max` senders can wait
-/// for answers at once.
+/// `connect` gets the address of a new sender, and returns a socket that is connected to the
+/// target. While `senders_max` senders have such a socket, datagrams from further senders are
+/// dropped.
 pub async fn pass_on(
     socket: Rc<Async<UdpSocket>>,
     connect: impl Fn(SocketAddr) -> io::Result<Async<UdpSocket>>,

@@ -22,8 +22,8 @@ pub async fn send(through: &Async<UnixStream>, descriptor: impl AsFd) -> io::Res
     send_with(through, descriptor, &[]).await
 }
 
-/// Like `send`, but also sends `bytes` after the first byte. Everything is sent in one system call,
-/// so several callers can share the connection.
+/// Sends the descriptor attached to a single byte of data, followed by `bytes`. Everything is sent
+/// in one system call, so several callers can share the connection.
 ///
 /// # Errors
 /// The other process is gone, or is not reading from the socket.

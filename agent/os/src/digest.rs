@@ -94,6 +94,7 @@ pub fn digest_of(bytes: &[u8]) -> ImageDigest {
     finished(hash)
 }
 
+/// Finishes a SHA-256 computation, and returns the result in the form that images use.
 pub fn finished(hash: Context) -> ImageDigest {
     ImageDigest::new(hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"))
 }

@@ -13,8 +13,11 @@ use std::{
     path::Path,
 };
 
-/// Reports the free space and health of the file system that holds `folder`. `file` is a file there
-/// that this process may write to. Nothing is written, so flash memory does not wear.
+/// Reports the free space and health of the file system that holds `folder`. `disk` says which of
+/// the node's disks that is, and is only copied into the result.
+///
+/// `file` is a file on it that this process may write to. It is opened for writing, to see whether
+/// the file system still allows that. Nothing is written, so flash memory does not wear.
 ///
 /// # Errors
 /// The folder does not exist, or is out of this process's reach.
@@ -54,12 +57,13 @@ pub fn test(disk: NodeDisk, folder: &Path, file: Option<&Path>) -> io::Result<Di
 /// Returns whether the path exists and is not an empty folder.
 ///
 /// # Errors
-/// This process may not look there, or the disk fails.
+/// This process may not read the path, or the disk fails.
 pub fn is_filled(path: &Path) -> io::Result<bool> {
     has_more_than(path, &[])
 }
 
-/// Like [`is_filled`], but ignores the placeholder entries of a new disk or a fresh checkout.
+/// Returns whether the path is a file or a folder with data. Unlike `is_filled`, ignores the
+/// entries that a new disk or a fresh checkout has, such as `lost+found` and `.gitkeep`.
 ///
 /// # Errors
 /// As [`is_filled`].
@@ -98,6 +102,8 @@ pub fn bytes_in(top: &Path) -> u64 {
     count(top).0
 }
 
+/// Measures the bytes and files below `top`, as one item of a disk usage report. `kind`, like
+/// `volume`, and `name` label the item.
 pub fn usage(kind: &str, name: String, top: &Path) -> DiskUse {
     let (bytes, files) = count(top);
     DiskUse { kind: kind.into(), name, bytes, files }

@@ -3,7 +3,8 @@
 use disco_model::base::limits::{DISK_BYTES_LEFT_MAX, DISK_BYTES_LEFT_MIN, DISK_PART_LEFT};
 use std::{io, os::fd::AsFd, path::Path};
 
-/// Returns how many more bytes may be used on the disk that holds the file or folder `on`.
+/// Returns how many more bytes may be used on the disk that holds the file or folder `on`. That is
+/// the free space minus a reserve, which the node needs to keep writing its replicated log.
 ///
 /// # Errors
 /// As fstatvfs(3).

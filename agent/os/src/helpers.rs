@@ -97,6 +97,7 @@ fn start(mut pool: MutexGuard<'static, Pool>) -> bool {
     true
 }
 
+/// The main function of a helper thread: runs queued jobs, and returns when there are none left.
 fn run_jobs() {
     loop {
         let mut pool = pool();

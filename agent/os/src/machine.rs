@@ -68,7 +68,8 @@ fn parse_memory(meminfo: &str, arcstats: &str) -> MachineMemory {
     }
 }
 
-/// The last number in the line whose first word is `name`, as in the kernel's files of statistics.
+/// Reads a value from the text of a kernel statistics file, such as `/proc/meminfo`. Returns the
+/// last number in the line whose first word is `name`.
 pub fn counter(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find(|line| line.split_ascii_whitespace().next() == Some(name))?;
     line.split_ascii_whitespace().rev().find_map(|word| word.parse().ok())

@@ -3,16 +3,17 @@
 
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs, UdpSocket};
 
-/// Returns the address at which to open ports. `host` is the name or address at which other nodes
-/// reach this node. The result is 0.0.0.0 if no interface has that address. This may query a name
-/// server.
+/// Returns the local IP address on which this node should listen. `host` is the name or address at
+/// which other nodes reach it, so this may query a name server. Returns 0.0.0.0 if no interface has
+/// that address, as behind NAT.
 pub fn own_address(host: &str) -> IpAddr {
     let candidates: Vec<IpAddr> = match host.trim_matches(['[', ']']).parse() {
         Ok(ip) => vec![ip],
         Err(_) => {
             let candidates =
                 (host, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip());
-            // Debian and cloud-init give the machine's own name the address 127.0.1.1.
+            // Skip loopback addresses, unless the name is `localhost`. Debian and cloud-init give
+            // the machine's own name the address 127.0.1.1, which other nodes cannot reach.
             candidates
                 .filter(|ip| {
                     !ip.is_loopback() || host == "localhost" || host.ends_with(".localhost")

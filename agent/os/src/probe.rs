@@ -36,8 +36,8 @@ pub fn spawn_new(command: &mut Command) -> io::Result<Child> {
     }
 }
 
-/// Waits up to `ANSWERS_WITHIN` for the process `pid` to exit, and returns whether it has. std
-/// cannot wait with a timeout, so this uses a pidfd.
+/// Waits up to `ANSWERS_WITHIN` for the process `pid` to exit, and returns whether it has.
+/// `Child::wait` has no timeout, so this uses a pidfd.
 fn exits_in_time(pid: u32) -> io::Result<bool> {
     // Each of the two lookups finds nothing if the process has exited already.
     let Some(process) = ProcessRecord::of(pid)? else { return Ok(true) };

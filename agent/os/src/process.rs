@@ -139,10 +139,11 @@ pub fn all() -> io::Result<impl Iterator<Item = (u32, u64)>> {
     Ok(syscall::process_ids()?.filter_map(|pid| Some((pid, syscall::process_started(pid)?))))
 }
 
-/// Replaces this process with another program (execve(2)). The kernel kills the program after
-/// `within_s` seconds, unless the program calls `syscall::end_after(0)` first. If `within_s` is 0,
-/// there is no limit. Returns only if the program cannot be executed, in which case this process
-/// can continue.
+/// Replaces this process with another program (execve(2)). Returns only if the program cannot be
+/// executed, in which case this process can continue.
+///
+/// To guard against a program that hangs at its start, the kernel kills it after `within_s`
+/// seconds, unless it calls `syscall::end_after(0)` first. If `within_s` is 0, there is no limit.
 pub fn execute(command: &mut Command, within_s: u32) -> io::Error {
     // Call this even if `within_s` is 0. It then cancels any earlier alarm, which would otherwise
     // kill a working program.

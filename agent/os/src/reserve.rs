@@ -16,6 +16,8 @@ use std::{
 /// that is filling the disk consumes each released piece too.
 const PIECE_BYTES: u64 = DISK_RESERVE_BYTES / 32;
 
+/// The path of the file `reserve`, whose only purpose is to occupy disk space. Shrinking it lets a
+/// node write its task records although the disk is full.
 #[derive(Clone, Debug)]
 pub struct DiskReserve(PathBuf);
 
@@ -37,8 +39,8 @@ impl DiskReserve {
         Some((file, length))
     }
 
-    /// Allocates the whole reserve, if the disk has enough free space. Errors are ignored, because
-    /// a missing reserve matters only when the disk is full.
+    /// Allocates the whole reserve, unless the disk is nearly full. Errors are ignored, because a
+    /// missing reserve matters only when the disk is full.
     pub fn fill(&self) {
         if let Some((file, _)) = self.open().filter(|(file, length)| {
             *length < DISK_RESERVE_BYTES
@@ -69,9 +71,9 @@ impl DiskReserve {
             return self.fill();
         }
 
-        // The disk looks full, but that figure leaves out reserved blocks, which this process may
-        // be allowed to use, for example as root. To find out, try to grow the file, and then undo
-        // that.
+        // The disk is nearly full, but small writes may still succeed: `left` subtracts a safety
+        // margin, and omits the blocks that are reserved for root. To find out, try to grow the
+        // file, and then undo that.
         let is_full =
             fallocate(&file, FallocateFlags::empty(), length, PIECE_BYTES) == Err(Errno::NOSPC);
         let _ = file.set_len(length);

@@ -28,7 +28,8 @@ impl Users {
     ///
     /// If each service has its own user, a service may name an account only if that gives it no
     /// power over the node: not root, the daemon's user, a login account, or a member of a group
-    /// like `sudo`. Without a name, the task gets the user id from the order, or else a shared one.
+    /// like `sudo`. A service that names no account gets the user id that the daemon has put into
+    /// `order`, or else `USER_SHARED`.
     ///
     /// # Errors
     /// The service names an account that does not exist, or that the task is not allowed to run as.
@@ -113,7 +114,8 @@ const POWERFUL: [&str; 11] = [
     "kmem",
 ];
 
-/// A user that is not in /etc/passwd. Its name is its user id.
+/// Describes a user that exists only as a number, without an entry in /etc/passwd. The number is
+/// its name, user id and group id.
 fn numbered(number: u32) -> User {
     User {
         name: number.to_string(),
@@ -134,16 +136,18 @@ pub struct User {
 }
 
 impl User {
-    /// Returns a group of this user that is listed in `POWERFUL`, if there is one.
+    /// Returns a group that gives this user root's power, such as `sudo` or `docker`, if it is in
+    /// one.
     fn power(&self) -> Option<&str> {
         self.groups.iter().map(String::as_str).find(|group| POWERFUL.contains(group))
     }
 
-    /// Returns the identity to which a child process must switch. `own_uid` is the effective uid of
-    /// this process. Only root can switch to another user. Without root, tasks run only as our own
-    /// user ([`find`] refuses others), and each child inherits that user. In that case this
-    /// function returns `None`, and the child must not try to switch. The attempt would fail,
-    /// because setgroups(2) needs CAP_SETGID even to set the same groups again.
+    /// Returns the identity to which a child process must switch to run as this user. `own_uid` is
+    /// the effective uid of this process.
+    ///
+    /// Returns `None` without root. Tasks then run only as our own user, which the child inherits.
+    /// It must not even try to switch, because setgroups(2) needs CAP_SETGID even to set the same
+    /// groups again.
     pub fn to_become(&self, own_uid: u32) -> Option<Identity> {
         (own_uid == 0).then(|| self.identity.clone())
     }

@@ -10,7 +10,7 @@ use rustix::{
 };
 use std::{io, os::fd::AsFd, path::Path};
 
-/// The name of a folder in an archive that stands for the folder's content.
+/// The archive name that stands for a folder's content, without the folder itself.
 pub const CONTENT: &[u8] = b".";
 
 /// The extended attribute with the capabilities of a program.
@@ -20,8 +20,8 @@ const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 /// The extended attribute with the access control list that a folder gives to each new file in it.
 pub const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 
-/// The name that the file or folder at `path` has in an archive. As with `docker cp`, `folder/.`
-/// means the folder's content.
+/// Returns the name that the file or folder at `path` gets in an archive: the last part of the
+/// path. As with `docker cp`, `folder/.` means the folder's content, and so do `/` and `..`.
 pub fn name_of(path: &[u8]) -> &[u8] {
     let last = path.rsplit(|byte| *byte == b'/').find(|part| !part.is_empty());
     last.filter(|name| *name != b"..").unwrap_or(CONTENT)

@@ -47,12 +47,15 @@ pub fn walk(path: &Path, follows_link: bool, reads_files: bool, visit: Visitor) 
     Ok(walk.left_out)
 }
 
+/// The state of one call of `walk`.
 struct Walk<'a> {
     visit: Visitor<'a>,
     reads_files: bool,
     /// The first name seen for each file with several hard links, by device and inode.
     first_names: HashMap<(u64, u64), Vec<u8>>,
+    /// How many sockets and devices were skipped.
     left_out: u64,
+    /// Scratch space for reading extended attributes.
     buffer: Vec<u8>,
 }
 
@@ -146,6 +149,7 @@ impl Walk<'_> {
     }
 }
 
+/// Returns the kind of archive entry for a file, or `None` for a socket or a device.
 fn kind_of(metadata: &fs::Metadata) -> Option<Kind> {
     match metadata.file_type() {
         kind if kind.is_file() => Some(Kind::File),

@@ -21,11 +21,12 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+/// The size of the buffer through which the content of files is copied.
 const PIECE: usize = 64 << 10;
 /// How many symbolic links are followed, as in Linux.
 const LINKS_MAX: usize = 40;
 
-/// What an archive holds.
+/// What an archive holds, which decides how strictly its entries are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
     /// One file or folder, as from [`super::pack::walk`].
@@ -33,8 +34,9 @@ pub enum Shape {
     /// Like `One`, but folders that exist already, including the target, also get their metadata
     /// from the archive.
     Whole,
-    /// Any entries, to be unpacked into an existing folder. This follows links in that folder, so
-    /// only a process that is confined to a root may use it.
+    /// Any entries, to be unpacked into an existing folder. Symbolic links in that folder are
+    /// followed and could lead anywhere, so only a process in a container's root or a chroot may
+    /// use this.
     Arbitrary,
 }
 
@@ -139,6 +141,7 @@ fn resolve_link(path: &Path) -> io::Result<PathBuf> {
     Err(refused(path, "too many levels of symbolic links"))
 }
 
+/// The state of one call of `place`, which unpacks an archive.
 struct Placing {
     /// `archive_root` is the prefix of all names in the archive, and `target` is the path that
     /// replaces it.
@@ -151,6 +154,7 @@ struct Placing {
     /// The new folders, and with `Shape::Whole` the existing ones too. They get their modes and
     /// times last.
     folders_awaiting_metadata: Vec<(PathBuf, Entry)>,
+    /// How many entries were skipped, such as devices.
     left_out: u64,
     buffer: Vec<u8>,
 }
@@ -286,7 +290,8 @@ impl Placing {
         Ok(true)
     }
 
-    /// Sets the owner of a folder or a symbolic link, unless the files belong to this process.
+    /// Gives a folder or a symbolic link the owner in `entry`. Does nothing with
+    /// `Owners::CurrentUser`.
     fn set_owner(&self, path: &Path, entry: &Entry) -> io::Result<()> {
         match self.owners {
             Owners::CurrentUser => Ok(()),
@@ -380,6 +385,7 @@ fn relative(name: &[u8]) -> io::Result<PathBuf> {
     }
 }
 
+/// Returns the folder that contains `path`, which is `.` for a bare file name.
 fn folder_of(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
@@ -392,9 +398,9 @@ fn missing(folder: &Path) -> io::Error {
     at(folder)(io::Error::new(ErrorKind::NotFound, "there is no such folder"))
 }
 
-/// Returns whether a chown(2) succeeded, tolerating an id that is not mapped in this user
-/// namespace. A rootless container lacks the large ids, and such a file keeps the owner that
-/// created it.
+/// Returns whether a chown(2) has changed the owner. Returns false instead of an error if the id is
+/// not mapped in this user namespace. That happens with large ids in a rootless container, and the
+/// file then stays with the user who created it.
 ///
 /// # Errors
 /// Any other failure.

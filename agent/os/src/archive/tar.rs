@@ -64,7 +64,7 @@ impl Entry {
 /// entry.
 pub struct Tar<R> {
     from: R,
-    /// What is left of the current entry's content.
+    /// How many bytes of the current entry's content are still unread.
     left: u64,
     /// The number of zero bytes that pad the content to a whole block.
     padding: u64,
@@ -261,8 +261,9 @@ fn text(field: &[u8]) -> Vec<u8> {
     field.iter().copied().take_while(|byte| *byte != 0).collect()
 }
 
-/// Applies records of the form `LENGTH KEY=VALUE\n`. `LENGTH` is the size of the whole record,
-/// including the length field.
+/// Overrides the fields of `entry` with the records of its pax header. A record has the form
+/// `LENGTH KEY=VALUE\n`, where `LENGTH` is the size of the whole record, including the length
+/// field.
 fn apply(mut records: &[u8], entry: &mut Entry) -> io::Result<()> {
     while !records.is_empty() {
         // Split off the next record.
@@ -327,6 +328,7 @@ pub(super) fn escaped(name: &[u8]) -> Vec<u8> {
     key
 }
 
+/// Reverses `escaped`: returns the attribute's name for the key of a pax record.
 fn unescaped(mut key: &[u8]) -> Vec<u8> {
     let mut name = Vec::new();
     loop {

@@ -26,7 +26,7 @@ const READ_FILES_MAX: u64 = 4_000;
 /// equal.
 ///
 /// # Errors
-/// This process may not look there, or the disk fails.
+/// This process may not list the folder, or the disk fails.
 pub fn of(top: &Path) -> io::Result<(Vec<u64>, FolderSize)> {
     // Start with 0 bytes in each bucket.
     let mut sums = EMPTY.to_vec();
@@ -139,7 +139,9 @@ fn read(path: &Path, metadata: &fs::Metadata, context: &mut Context) -> io::Resu
     }
 }
 
-/// Returns whether, judging by their sums, the copy has every file of the original in full length.
+/// Returns whether a copy of a folder seems to have every file of the original in full length. Both
+/// arguments are the bytes per bucket that `of` returns, and the copy must have at least as many
+/// bytes in each bucket.
 pub fn covers(copy: &[u64], original: &[u64]) -> bool {
     copy.len() == original.len() && copy.iter().zip(original).all(|(has, needs)| has >= needs)
 }

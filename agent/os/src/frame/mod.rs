@@ -41,7 +41,7 @@ fn encode_into(bytes: &mut Vec<u8>, message: &impl Encode<()>) -> io::Result<()>
     Ok(())
 }
 
-/// The bytes that precede a message of this length.
+/// Returns the four-byte length prefix for a message of `length` bytes.
 ///
 /// # Errors
 /// The message is 4 GiB or larger.
@@ -49,7 +49,7 @@ pub fn head(length: usize) -> io::Result<[u8; 4]> {
     Ok(u32::try_from(length).map_err(io::Error::other)?.to_le_bytes())
 }
 
-/// The length of the message that follows `head`.
+/// Decodes the length prefix `head`, and returns the size of the message that follows it.
 ///
 /// # Errors
 /// The length exceeds `bytes_max`.
@@ -138,7 +138,8 @@ impl Buffer {
         decode(&self.bytes).map(Some)
     }
 
-    /// Turns on the allocator's block reuse at the first large message.
+    /// Once a message is large, makes the allocator cache freed large blocks for as long as this
+    /// buffer exists, because more large messages are likely to follow.
     fn notice_bulk_data(&mut self) {
         const BULK_BYTES: usize = 32 * 1024;
         if self.bytes.len() >= BULK_BYTES {

@@ -23,9 +23,12 @@ use std::{
     path::PathBuf,
 };
 
+/// The extension of the stand-in socket, `links.current`.
 const STAND_IN: &str = "current";
 
-/// The socket of the current process, if a predecessor of that release has the usual name.
+/// Returns the path `links.current`, if that socket exists and `files` are those of `discod links`.
+/// The current process listens there while a process of release f15b0fb3 still occupies the usual
+/// name, `links.sock`.
 pub fn stand_in(files: &ProcessFiles<'_>) -> Option<PathBuf> {
     (files.role == ResidentProcess::Links)
         .then(|| files.file(STAND_IN))
@@ -46,7 +49,8 @@ pub(super) fn predecessor(files: &ProcessFiles<'_>) -> io::Result<Option<PathBuf
     if listens(&usual) { Ok(Some(usual)) } else { fs::rename(stand_in, usual).map(|()| None) }
 }
 
-/// Like [`ProcessFiles::promote`], if the current process is a `discod links` of that release.
+/// Makes the successor the current process. Use this instead of `ProcessFiles::promote` if the
+/// process to be replaced is a `discod links` of release f15b0fb3.
 ///
 /// The old `discod links` exits, and cuts its connections, if its socket file `links.sock` is
 /// replaced. The successor therefore listens at `links.current` until the old process has exited.
@@ -57,7 +61,8 @@ pub fn promote_beside(files: &ProcessFiles<'_>) -> io::Result<()> {
     fs::rename(files.next(), files.file(STAND_IN))
 }
 
-/// Undoes [`promote_beside`]. `pid` is the id of the current process, which becomes a predecessor.
+/// Undoes `promote_beside`, so that the process of the old release at `links.sock` is the current
+/// one again. `pid` is the id of the new process at `links.current`, which becomes a predecessor.
 ///
 /// # Errors
 /// The folder cannot be used.

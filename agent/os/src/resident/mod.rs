@@ -36,7 +36,7 @@ use std::{
     time::Duration,
 };
 
-/// How long a program may take to go to the background.
+/// How long a new resident process may take to fork into the background.
 const STARTS_WITHIN: Duration = Duration::from_secs(30);
 /// The listen backlog. The kernel lowers it to its own limit.
 const WAITING_MAX: i32 = 4096;
@@ -88,6 +88,8 @@ pub fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused)
 }
 
+/// Returns whether a process may be listening on the Unix socket at `path`. Only a missing file or
+/// a refused connection counts as no.
 fn listens(path: &Path) -> bool {
     let connected = SocketPath::of(path).and_then(|path| UnixStream::connect(path.as_path()));
     !connected.is_err_and(|error| is_absent(&error))
@@ -141,7 +143,7 @@ pub struct ProcessFiles<'a> {
     pub role: ResidentProcess,
 }
 
-/// What a new process becomes.
+/// Whether a new process serves at once, or is prepared to replace the current one in an upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProcessRole {
     Current,
@@ -158,7 +160,7 @@ impl ProcessFiles<'_> {
         compat::stand_in(self).unwrap_or_else(|| self.file("sock"))
     }
 
-    /// The socket of a successor.
+    /// The socket of a successor: a new process that is being prepared to replace the current one.
     pub fn next(&self) -> PathBuf {
         self.file("next")
     }
@@ -202,7 +204,8 @@ impl ProcessFiles<'_> {
         fs::rename(self.next(), current)
     }
 
-    /// Makes the successor, whose id is `pid`, a predecessor.
+    /// Abandons an upgrade: renames the socket of the successor, whose id is `pid`, to
+    /// `ROLE.PID.old`. The process then counts as a predecessor, like one that has been replaced.
     ///
     /// # Errors
     /// The folder cannot be used.
@@ -210,7 +213,7 @@ impl ProcessFiles<'_> {
         fs::rename(self.next(), self.file(&format!("{pid}.old")))
     }
 
-    /// Gives a socket the additional name of a predecessor, as a hard link.
+    /// Adds the name `ROLE.PID.old`, which marks a replaced process, as a hard link to `socket`.
     fn name_old(&self, socket: &Path, pid: u32) -> io::Result<()> {
         let old = self.file(&format!("{pid}.old"));
         remove(&old)?;
@@ -289,7 +292,8 @@ impl ProcessFiles<'_> {
         launch(command, self.role)
     }
 
-    /// Opens the file that [`ProcessLifeline`] watches, creating it if needed.
+    /// Opens the file `ROLE.life`, creating it for `owner` if needed. A new process inherits the
+    /// open file, and exits when the file is deleted.
     fn life(&self, owner: Option<(u32, u32)>) -> io::Result<File> {
         let path = self.file("life");
         match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path) {
@@ -301,7 +305,8 @@ impl ProcessFiles<'_> {
     }
 }
 
-/// What a process inherits from [`ProcessFiles::start`].
+/// What a new `discod links` or `discod ingress` gets from the process that has started it with
+/// `ProcessFiles::start`.
 #[derive(Debug)]
 pub struct ProcessLifeline {
     /// The socket to which the daemon connects.
@@ -324,7 +329,9 @@ impl Permit {
 }
 
 impl ProcessLifeline {
-    /// Takes the inherited descriptors. Call it at the very start.
+    /// Takes the descriptors that this process has inherited: its listening socket, and the file
+    /// `ROLE.life` on stdin. `program` is the SHA-256 of its executable. Call this at the very
+    /// start, because it closes all descriptors from 4 upwards.
     ///
     /// # Errors
     /// The process was started in another way.

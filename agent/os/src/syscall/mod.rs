@@ -110,8 +110,9 @@ fn pid_of(pid: u32) -> io::Result<Pid> {
     })
 }
 
-/// Refuses the number 0, with which kill(2) succeeds without sending anything. We do not use
-/// rustix's `Signal`, because it excludes real-time signals, like the one that stops systemd.
+/// Validates a signal number. Refuses 0, with which kill(2) succeeds without sending anything. We
+/// do not use rustix's `Signal`, because it excludes real-time signals, like the one that stops
+/// systemd.
 fn signal_of(number: i32) -> io::Result<libc::c_int> {
     if number > 0 { Ok(number) } else { Err(io::Error::from_raw_os_error(libc::EINVAL)) }
 }

@@ -11,7 +11,8 @@ use std::{
     process::Command,
 };
 
-/// No image uses this id, which is -1 in 16 bits.
+/// An id that no image uses, because it is -1 in 16 bits. With `IdMap::KeepId`, our user is not
+/// root inside, so root takes the machine id that this one would have.
 pub const SPARE_ID: u32 = 65_535;
 
 /// For user ids and for group ids: the file that lists the ranges, the option of usermod(8) that
@@ -27,8 +28,9 @@ const FOLDERS: [&str; 3] = ["/usr/bin", "/bin", "/run/wrappers/bin"];
 /// Which id our user has inside a namespace. Our user's group is mapped in the same way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IdMap {
-    /// Our user is root. The subordinate ids become 1, 2 and so on. If our own id is larger than
-    /// all of these, as with a directory service, the last subordinate id gets our id's number.
+    /// Our user is root inside, and its subordinate ids become 1, 2 and so on. If our user's id on
+    /// the machine is larger than all of these, as with a directory service, the last subordinate
+    /// id gets that number inside, so that `--user $(id -u)` works.
     Root,
     /// Our user has the same id as outside, like with Podman's `keep-id`. Compared with `Root`,
     /// three ids rotate: root takes the machine id of [`SPARE_ID`], and `SPARE_ID` takes the
@@ -52,6 +54,7 @@ impl Owner {
     }
 }
 
+/// What differs between mapping user ids and mapping group ids.
 struct Kind {
     file: &'static str,
     option: &'static str,
@@ -213,6 +216,8 @@ fn ranges_of(text: &str, name: &str, uid: u32) -> Vec<Range> {
     lines(text).filter(|(user, _)| *user == name || *user == uid).map(|(_, range)| range).collect()
 }
 
+/// Parses the text of /etc/subuid or /etc/subgid into users and their ranges. Skips malformed
+/// lines.
 fn lines(text: &str) -> impl Iterator<Item = (&str, Range)> {
     text.lines().filter_map(|line| {
         let mut parts = line.trim().split(':');

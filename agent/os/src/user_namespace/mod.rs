@@ -126,8 +126,8 @@ pub fn enter(namespace: &File) -> io::Result<()> {
     }
 }
 
-/// Moves this process into a network namespace of our user, and into the user namespace that owns
-/// it.
+/// Moves this process into `network`, a network namespace that our unprivileged user has created.
+/// First enters the user namespace that owns it, which grants the capabilities for that.
 ///
 /// # Errors
 /// As [`enter`].
@@ -136,7 +136,8 @@ pub fn enter_network(network: &File) -> io::Result<()> {
     Ok(move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))?)
 }
 
-/// Runs `work` with all capabilities in a network namespace of our user. `work` must not start a
+/// Runs `work` in a short-lived child process that has entered `network`, a network namespace that
+/// our unprivileged user has created, and has all capabilities there. `work` must not start a
 /// thread, and cannot enter a network namespace that another user namespace owns.
 ///
 /// # Errors
@@ -145,8 +146,9 @@ pub fn in_network<T>(network: &File, work: impl FnOnce() -> io::Result<T>) -> io
     in_child(|| enter_network(network).and_then(|()| work()))
 }
 
-/// Like [`in_network`], but in a new user namespace without mapped ids, where `work` can create
-/// network namespaces.
+/// Runs `work` in a short-lived child process in a new user namespace, where it has the
+/// capabilities to create network namespaces. No ids are mapped there. `work` must not start a
+/// thread.
 ///
 /// # Errors
 /// As `work`, or user namespaces are forbidden.

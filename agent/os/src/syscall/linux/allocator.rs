@@ -82,7 +82,8 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-// `take` and `give` have the arguments of malloc and free, so that their many callers do not grow.
+// `take` and `give` have the same arguments as malloc and free, and are never inlined, to keep the
+// machine code at their many call sites small.
 impl Allocator {
     /// Allocates like malloc(3), but prefers a cached block of at least `bytes` and less than twice
     /// that.
@@ -146,6 +147,7 @@ impl Allocator {
     }
 }
 
+/// Frees all cached blocks.
 pub(super) fn free_kept_blocks() {
     for slot in &CACHED_BLOCKS {
         // SAFETY: the block comes out of `CACHED_BLOCKS`.

@@ -123,7 +123,8 @@ pub fn avoid_gateways(socket: impl AsFd) -> io::Result<()> {
     .map(drop)
 }
 
-/// Lets a TCP socket take data only while less than `bytes` wait to be sent (`TCP_NOTSENT_LOWAT`).
+/// Makes a TCP socket accept more data only while fewer than `bytes` bytes wait to be sent
+/// (`TCP_NOTSENT_LOWAT`).
 ///
 /// # Errors
 /// As setsockopt(2).

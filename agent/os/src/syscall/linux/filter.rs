@@ -5,7 +5,7 @@ use std::io;
 
 pub use libc::sock_filter as Instruction;
 
-/// The machine's name in `seccomp_data.arch` (AUDIT_ARCH_*, linux/audit.h).
+/// This CPU architecture's value in `seccomp_data.arch` (AUDIT_ARCH_*, linux/audit.h).
 #[cfg(target_arch = "x86_64")]
 pub const MACHINE: u32 = 0xC000_003E;
 #[cfg(target_arch = "aarch64")]
@@ -19,7 +19,7 @@ pub const FIRST_ARGUMENT: u32 = 16;
 /// Filters all further system calls of this thread and its children: seccomp(2).
 ///
 /// # Errors
-/// The process lacks CAP_SYS_ADMIN, or `program` is not a valid filter.
+/// The thread has neither CAP_SYS_ADMIN nor `no_new_privs`, or `program` is not a valid filter.
 pub fn filter_calls(program: &[Instruction]) -> io::Result<()> {
     install(program, 0)
 }
@@ -46,6 +46,7 @@ pub fn refuse(errno: c_int) -> Instruction {
     give(SECCOMP_RET_ERRNO | errno.unsigned_abs())
 }
 
+/// Converts a `SYS_*` constant to the number that a filter compares with.
 pub fn number(call: c_long) -> u32 {
     u32::try_from(call).expect("numbers of system calls are small")
 }

@@ -82,7 +82,9 @@ pub struct ExecFailure {
 #[derive(Debug)]
 pub struct HeldChild {
     pub pid: u32,
+    /// The pipe on which the child waits for one byte before it starts the program.
     go: Option<PipeWriter>,
+    /// The pipe on which the child reports why it could not start the program.
     failure: PipeReader,
 }
 
@@ -206,8 +208,9 @@ impl Drop for HeldChild {
 /// From linux/sched.h; libc's constant has a type that is too small.
 const CLONE_INTO_CGROUP: u64 = 1 << 33;
 
-/// Like fork(2), but the child begins in new namespaces and in a control group. Moving it into the
-/// group later would take about 10 ms.
+/// Like fork(2), but the child begins in the new namespaces that `clone_flags` ask for, and in the
+/// control group whose folder is `group`. Moving it into the group later would take about 10 ms.
+/// Returns 0 in the child, and the child's pid in the parent.
 fn fork_into(clone_flags: u32, group: Option<&File>) -> io::Result<libc::pid_t> {
     // SAFETY: an all-zero `struct clone_args` is a valid value: it means fork(2).
     let mut arguments: libc::clone_args = unsafe { std::mem::zeroed() };
@@ -353,6 +356,8 @@ impl Raw<'_> {
             return Ok(false);
         }
 
+        // A rootless container is set up with the capabilities of its new user namespace, which
+        // execve(2) would otherwise drop.
         let has_namespaces =
             self.program.isolation.as_ref().is_some_and(|isolation| isolation.namespaces != 0);
         if has_namespaces && !rustix::process::geteuid().is_root() {
@@ -360,6 +365,7 @@ impl Raw<'_> {
         }
 
         reset_signals();
+        // Disco disables huge pages for itself, but the program should get the kernel's default.
         set_huge_pages(true);
         // SAFETY: as above.
         unsafe { libc::umask(0o022) };

@@ -34,8 +34,8 @@ pub(super) fn set_huge_pages(allowed: bool) {
     unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, disable, none, none, none) };
 }
 
-/// Returns the allocator's free pages to the kernel. Useful after a burst of work. musl does
-/// that by itself, except for the blocks that are kept for a stream.
+/// Returns the allocator's free pages to the kernel. Useful after a burst of work. musl does that
+/// by itself, so there this only frees the blocks that `BlockReuse` has cached.
 pub fn trim_allocator() {
     free_kept_blocks();
     #[cfg(target_env = "gnu")]

@@ -7,8 +7,9 @@ use std::{
     os::fd::{AsRawFd, FromRawFd},
 };
 
-/// Gives this process its own mounts, host name and System V IPC, and an isolated network
-/// (unshare(2)). Call it only while the process is single-threaded.
+/// Moves this process into new mount, UTS, IPC and network namespaces (unshare(2)). It starts with
+/// a copy of the current mounts, and without a network. Call this only while the process is
+/// single-threaded.
 ///
 /// # Errors
 /// `EPERM` without the capability SYS_ADMIN.
@@ -31,7 +32,7 @@ pub(crate) fn new_user_namespace() -> io::Result<()> {
     Ok(unsafe { unshare_unsafe(UnshareFlags::NEWUSER) }?)
 }
 
-/// Moves this thread into a new, empty network.
+/// Moves this thread into a new, empty network namespace.
 ///
 /// # Errors
 /// As unshare(2).

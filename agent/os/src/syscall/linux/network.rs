@@ -22,8 +22,10 @@ struct Request {
 }
 
 /// Opens a new queue of a TUN device in this thread's network namespace, and creates the device if
-/// it is missing. The device outlives its queues. Each packet is preceded by a `struct
-/// virtio_net_hdr`, so that TCP passes in pieces of 64 KB and without checksums.
+/// it is missing. The device outlives its queues.
+///
+/// Each packet is preceded by a `struct virtio_net_hdr`. That enables offloading, so the kernel
+/// passes TCP data in packets of up to 64 KB, and does not compute their checksums.
 ///
 /// # Errors
 /// The kernel has no TUN devices, or this process may not use them.
@@ -50,7 +52,7 @@ pub fn open_tun(name: &str) -> io::Result<File> {
     Ok(queue)
 }
 
-/// The hardware address of the interface at the other end of [`open_packet_socket`].
+/// The MAC address of the other end of the veth pair whose packets `open_packet_socket` reads.
 pub const PACKET_PEER: [u8; 6] = [2, 0xd1, 0x5c, 2, 0, 1];
 
 /// Opens a socket for the IPv4 packets of an interface (packet(7)). At one end of a veth pair, it
@@ -129,9 +131,9 @@ pub struct TcpProgress {
     /// The round-trip time, as measured while receiving, or zero before the first measurement. It
     /// shows a rise only if the peer uses TCP timestamps.
     pub receiving_round_trip: Duration,
-    /// The total since the connection was made.
+    /// How many sent bytes the peer has acknowledged since the connection was made.
     pub bytes_acknowledged: u64,
-    /// The total since the connection was made.
+    /// How many bytes have arrived since the connection was made.
     pub bytes_received: u64,
     /// The size of the largest segment that the peer may send.
     pub segment_bytes: u32,

@@ -11,8 +11,8 @@ use crate::mappings;
 use libc::*;
 use std::io;
 
-/// The calls that are allowed with any arguments. The kernel remembers that, and does not run the
-/// filter for them.
+/// The calls that are allowed with any arguments. The kernel caches such a verdict, so it does not
+/// run the filter for these calls.
 const ALLOWED: &[&[c_long]] = &[
     &[SYS_read, SYS_readv, SYS_write, SYS_writev, SYS_recvfrom, SYS_recvmsg, SYS_close],
     &[
@@ -76,8 +76,8 @@ enum Argument<'a> {
 /// # Errors
 /// The kernel has no seccomp(2).
 pub fn confine_to_sockets() -> io::Result<()> {
-    // Cache the mappings while /proc is still readable. `give_back_memory` needs them, and logs it
-    // if they are missing.
+    // Cache the binary's address ranges while /proc is still readable. `give_back_memory` needs
+    // them later, to unmap code pages.
     let _ = mappings::of_own_binary();
     rustix::thread::set_no_new_privs(true)?;
     install(&filter(std::process::id().cast_signed()), SECCOMP_FILTER_FLAG_TSYNC)

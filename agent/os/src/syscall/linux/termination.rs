@@ -8,9 +8,12 @@ use std::{
     sync::atomic::{AtomicI32, Ordering},
 };
 
+/// The socket to which the signal handler writes a byte.
 static WRITER: AtomicI32 = AtomicI32::new(-1);
+/// The pid of the process that installed the handler. A forked child has another pid.
 static OWNER: AtomicI32 = AtomicI32::new(0);
 
+/// The handler for SIGTERM: wakes the reader of the socket that `catch_termination` has returned.
 extern "C" fn handle(signal: libc::c_int) {
     // SAFETY: all these calls are async-signal-safe, and errno is restored for the interrupted
     // code.

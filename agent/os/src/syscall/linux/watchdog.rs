@@ -4,8 +4,8 @@
 use disco_model::base::limits::WATCHDOG_MS;
 use std::{io, ptr, time::Duration};
 
-/// A timer that sends SIGKILL unless it is fed. Children do not inherit it, and execve(2) deletes
-/// it.
+/// A timer that kills this process with SIGKILL unless `feed` is called at least every
+/// `WATCHDOG_MS`. Children do not inherit it, and execve(2) deletes it.
 #[derive(Debug)]
 pub struct Watchdog(libc::c_int);
 

@@ -28,7 +28,8 @@ pub fn become_io_flusher(user: u32, group: u32) -> io::Result<()> {
     Ok(thread::set_thread_uid(Uid::from_raw(user))?)
 }
 
-/// Locks each page in memory that this process touches from now on.
+/// Prevents this process's memory from being paged out. Releases unused memory first, and then
+/// locks the pages that are in memory now, and each further page when it is first touched.
 ///
 /// # Errors
 /// As mlockall(2).

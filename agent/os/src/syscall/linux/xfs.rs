@@ -15,8 +15,8 @@ struct Growth {
 
 const _: () = assert!(size_of::<Growth>() == 16);
 
-/// Enlarges the file system that contains `folder` to this many blocks. Inodes may take a quarter
-/// of them, as by default.
+/// Enlarges the XFS file system that contains `folder` to this many blocks. Inodes may take up to a
+/// quarter of the space.
 ///
 /// # Errors
 /// As ioctl(2).
