@@ -87,12 +87,12 @@ impl CallerVerifier {
         CallerVerifier { cluster, trust, own_uid, parsed: Mutex::default() }
     }
 
-    /// Replaces the lists (`Effect::Changed`).
+    /// Replaces the lists of nodes and administrators. Call this whenever the cluster changes them.
     pub fn update(&self, access: Arc<AllowedCallers>) {
         self.trust.know_nodes(access);
     }
 
-    /// The current lists.
+    /// Returns the current lists of nodes and administrators.
     pub fn access(&self) -> Arc<AllowedCallers> {
         self.trust.nodes()
     }

@@ -141,9 +141,12 @@ impl Key {
     }
 }
 
+/// The parsed header of a passphrase-encrypted `age` file.
 struct Header {
     salt: Vec<u8>,
+    /// The logarithm of scrypt's parameter N.
     work: u8,
+    /// The file key, encrypted with the key that is derived from the passphrase.
     wrapped: Vec<u8>,
     mac: Vec<u8>,
     /// The length of the part of the header that `mac` covers. `bytes` is the length of the whole

@@ -88,8 +88,8 @@ impl Authority {
         self.cluster
     }
 
-    /// Signs a node's certificate (DER) for its raw ed25519 key. The same arguments give the same
-    /// bytes.
+    /// Signs a node's certificate (DER) for its raw ed25519 key. Its lifetime counts from
+    /// `stamp_ms`, in milliseconds since 1970. The same arguments give the same bytes.
     ///
     /// # Errors
     /// The key is not 32 bytes long.
@@ -193,8 +193,9 @@ impl Authority {
         )
     }
 
-    /// Signs a certificate (DER) for `subject` that expires `ttl_ms` after `from_ms`. Its start is
-    /// backdated, and its serial number is derived from `serial`.
+    /// Signs a certificate (DER) for `subject` that expires `ttl_ms` after `from_ms`. It is valid
+    /// from a day before `from_ms`, so that a machine whose clock is behind accepts it. Its serial
+    /// number is derived from `serial`.
     fn sign(
         &self,
         subject: Subject,
@@ -278,6 +279,7 @@ fn seconds(ms: u64) -> Duration {
     Duration::from_secs((ms / 1000).min(YEAR_9000_SECS))
 }
 
+/// A raw ed25519 public key, in a form that rcgen can put into a certificate.
 struct RawKey([u8; 32]);
 
 impl PublicKeyData for RawKey {

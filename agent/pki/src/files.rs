@@ -42,7 +42,7 @@ pub enum FilesError {
         /// The system's error.
         source: io::Error,
     },
-    /// The file is missing, although this node has an identity.
+    /// The file is missing, although the node has already joined or created a cluster.
     #[error("{} is missing, although this node has an identity", .0.display())]
     Missing(PathBuf),
     /// The content is invalid.
@@ -69,7 +69,8 @@ impl KeyFiles {
     }
 
     /// Returns the node's key (PKCS#8 DER). Creates and saves a key if there is none, so call this
-    /// only for a node without an identity.
+    /// only for a node that belongs to no cluster yet. A new key would give a member another node
+    /// id.
     ///
     /// # Errors
     /// The key is damaged, or the file cannot be read or written.
@@ -84,7 +85,7 @@ impl KeyFiles {
         }
     }
 
-    /// The key (PKCS#8 DER) of a node that has an identity.
+    /// Returns the key (PKCS#8 DER) of a node that belongs to a cluster, and so must have one.
     ///
     /// # Errors
     /// The key is missing or damaged, or the file cannot be read.
@@ -147,14 +148,15 @@ impl KeyFiles {
         self.save_own(&[certificate.to_vec()])
     }
 
-    /// Saves renewed certificates (DER), the newest last.
+    /// Replaces `node.crt` with these certificates of the node (DER), the newest last.
     pub fn save_own(&self, certificates: &[Vec<u8>]) -> Result<(), FilesError> {
         let text: String =
             certificates.iter().map(|certificate| pem::certificate_to_pem(certificate)).collect();
         self.write(CERTIFICATE, text.as_bytes(), 0o644)
     }
 
-    /// The keyring, if this node holds one.
+    /// Reads the keyring, the file with the cluster's secret keys. Returns `None` if this node has
+    /// none, as on a worker.
     ///
     /// # Errors
     /// The keyring is damaged, or the file cannot be read.
@@ -246,7 +248,8 @@ impl KeyFiles {
     }
 }
 
-/// The files that are built into a machine image.
+/// The CA's key, its certificate and the join token, which `disco init --image` writes into a
+/// folder to be built into a machine image.
 pub struct ImageFiles {
     files: KeyFiles,
 }

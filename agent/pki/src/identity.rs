@@ -12,6 +12,7 @@ use disco_model::{
 use std::fmt;
 use x509_parser::{extensions::GeneralName, prelude::X509Certificate};
 
+/// The prefix of the organizational unit that holds a deploy certificate's permissions.
 const ALLOW: &str = "allow:";
 
 /// The owner of a certificate.
@@ -178,10 +179,12 @@ fn permissions(parsed: &X509Certificate<'_>) -> Option<Permissions> {
     Some(Permissions::parse(&recognized.join(",")).unwrap_or_default())
 }
 
+/// Returns whether `name` has the form of an administrator's id: 16 hex digits.
 fn is_id(name: &str) -> bool {
     name.len() == 16 && name.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
+/// Returns whether the certificate has the extra DNS name that marks a manager's server.
 fn names_a_manager(parsed: &X509Certificate<'_>) -> bool {
     let names = parsed.subject_alternative_name().ok().flatten();
     let is_manager_name =

@@ -39,6 +39,7 @@ pub struct BadToken;
 /// A signature by a token's key pair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenProof {
+    /// The token's public key and, for a machine that the cluster has launched, the launch's id.
     pub shown: PresentedToken,
     pub signature: Vec<u8>,
 }
@@ -71,7 +72,8 @@ impl JoinToken {
         JoinToken { ca_digest, secret }
     }
 
-    /// The public key, which the cluster stores.
+    /// Returns the public key that is derived from the token's secret. The cluster stores this key,
+    /// and checks the signatures of joining nodes with it.
     pub fn key(&self) -> TokenKey {
         TokenKey(self.pair().public_key().as_ref().to_vec())
     }
@@ -87,8 +89,9 @@ impl JoinToken {
         FetchToken(self.sign(SignaturePurpose::Fetch))
     }
 
-    /// Returns the token with its `sent` flag set. The flag means that the request contained the
-    /// secret itself. See [`crate::sent_token`].
+    /// Converts a token that an older client has sent in plain text into the form that the cluster
+    /// checks. The result has the flag `sent`, so that the cluster can refuse it once its upgrade
+    /// is finished.
     pub fn sent(&self) -> PresentedToken {
         PresentedToken { sent: true, ..PresentedToken::new(&self.secret, self.key()) }
     }
@@ -116,7 +119,9 @@ impl TokenProof {
     }
 }
 
-/// `DISCOFETCH1-<launch>-<key>-<signature>`, for the `Authorization` header of an HTTP request.
+/// A pass that allows only the download of programs, so that a new machine need not send its join
+/// token. As text, it is `DISCOFETCH1-<launch>-<key>-<signature>`, for the `Authorization` header
+/// of an HTTP request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FetchToken(pub TokenProof);
 

@@ -45,7 +45,7 @@ pub struct TlsTrust {
     signers: RwLock<Vec<Arc<Authority>>>,
     /// The nodes and their keys, as far as this process knows them.
     nodes: RwLock<Arc<AllowedCallers>>,
-    /// See `refuse_unproven`.
+    /// Whether a manager's certificate must prove its role, which those of release 69c97c8 do not.
     refuses_unproven: AtomicBool,
 }
 
@@ -60,7 +60,7 @@ struct PresentedCertificate {
     key: Vec<u8>,
     /// This node's certificates, at most one from each CA, sorted by the CA's index in `anchors`.
     leaves: Vec<(usize, Vec<u8>)>,
-    /// Index of the CA that signed the server's certificate.
+    /// The index in `anchors` of the CA that signed the certificate in `as_server`.
     shows: usize,
     /// The chain that the server presents: its own certificate and its CA's. The CA's is included
     /// so that a joining node can check the CA's digest. A manager's certificate has the extra name
@@ -90,6 +90,8 @@ impl TlsTrust {
         self.refuses_unproven.store(true, Ordering::Relaxed);
     }
 
+    /// Returns whether `refuse_unproven` was called. If so, the client must not fall back to a
+    /// server whose certificate does not prove that it is a manager.
     pub fn refuses_unproven(&self) -> bool {
         self.refuses_unproven.load(Ordering::Relaxed)
     }
@@ -345,7 +347,8 @@ impl TlsTrust {
         Arc::clone(&self.nodes.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Creates the keys of a new CA for this cluster.
+    /// Generates the keys for a replacement of the cluster's CA: a new CA, and a new key from which
+    /// the join tokens of launched machines are derived. Does not install them.
     ///
     /// # Errors
     /// This process does not belong to a cluster.
@@ -360,8 +363,8 @@ impl TlsTrust {
         })
     }
 
-    /// The certificate (DER) of the active CA (see `PresentedCertificate::in_force`); empty if
-    /// there is none yet.
+    /// Returns the certificate (DER) of the active CA, or an empty vector if there is none yet.
+    /// During a replacement, that is the old CA until servers present certificates of the new one.
     pub fn ca(&self) -> Vec<u8> {
         self.current()
             .map(|current| current.anchors[current.in_force()].to_vec())
@@ -526,6 +529,7 @@ fn signed_by(certificate: &[u8], anchors: &[CertificateDer<'_>]) -> Option<usize
     anchors.iter().position(|ca| is_signed_by(&CertificateDer::from(certificate), ca))
 }
 
+/// Returns the error for a certificate that none of the trusted CAs has signed.
 fn not_signed() -> PkiError {
     PkiError::NotSigned("nor by the CA that replaces it".into())
 }
