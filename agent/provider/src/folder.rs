@@ -38,6 +38,7 @@ const TOMBSTONES_KEPT: usize = disco_model::base::limits::NODES_MAX;
 /// If a log is larger than this when its instance starts, only its last `LOG_BYTES_MAX / 2` bytes
 /// are kept.
 const LOG_BYTES_MAX: u64 = 1024 * 1024;
+/// The file in an instance's folder that holds the path under which the instance was started.
 const STARTED_IN: &str = "started-in";
 /// Size of one write when a program is copied.
 const COPY_BYTES: usize = 16 * 1024;

@@ -44,19 +44,19 @@ pub trait Provider: Send + Sync {
 
     fn capabilities(&self) -> Capabilities;
 
-    /// Launches the instance that originates the cluster: ordinal 1, operation 0 of epoch 0. Only
-    /// `disco` calls this.
+    /// Launches the first instance, whose node creates the cluster. It gets the number (ordinal) 1,
+    /// and the launch id from `first_operation`. Only `disco` calls this.
     ///
     /// # Errors
     /// As [`Provider::launch`].
     fn launch_first(&self, first: &FirstLaunch) -> Result<LaunchedInstance, ProviderError>;
 
-    /// Creates and starts an instance, once per operation. A repeated call continues where the
-    /// previous call stopped, or has nothing left to do.
+    /// Creates and starts an instance, at most once for each launch id (`request.operation`). A
+    /// repeated call continues where the previous call stopped, or has nothing left to do.
     ///
     /// # Errors
-    /// The operation's instance was terminated, another launch has this ordinal, or the provider
-    /// fails.
+    /// The instance of this launch was terminated, another launch has this instance number, or the
+    /// provider fails.
     fn launch(&self, request: &LaunchRequest) -> Result<LaunchedInstance, ProviderError>;
 
     /// Finds out whether a launch with these parameters would be accepted, and creates nothing.
@@ -75,8 +75,8 @@ pub trait Provider: Send + Sync {
         self.describe().map(drop)
     }
 
-    /// Lists all instances of this cluster, running or not, sorted by ordinal. A new instance may
-    /// be missing for a while.
+    /// Lists all instances of this cluster, running or not. They are sorted by their number, or
+    /// with a provider script, by their launch id. A new instance may be missing for a while.
     ///
     /// # Errors
     /// The provider does not answer.
@@ -112,8 +112,9 @@ pub trait Provider: Send + Sync {
     /// The instance cannot be terminated.
     fn terminate(&self, id: &str) -> Result<(), ProviderError>;
 
-    /// Moves the cluster's public address to the first of these instances, unless one of them
-    /// already has the address.
+    /// Moves the cluster's public address to the first of the instances `ids`, unless one of them
+    /// already has it. `address` is the provider's id of the address, such as an Elastic IP's
+    /// allocation id.
     ///
     /// # Errors
     /// There is no such address or instance, or the provider cannot move addresses.

@@ -42,7 +42,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a daemon's first bytes on a new connection. This is enough for a working
 /// daemon, even on a busy machine.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
-/// How many addresses share their first three octets.
+/// How many instances share the first three octets of their loopback addresses.
 const PER_NET: u32 = 250;
 
 /// Creates, starts, stops and terminates the instances of one project folder. All calls block: they
@@ -56,7 +56,8 @@ pub struct LocalProvider {
     program: PathBuf,
     /// The `discod` that is run to stop the tasks of an instance.
     cleanup_program: PathBuf,
-    /// In a daemon: the inode of `root` at its start.
+    /// In a daemon: the inode that `root` had when the daemon started. If it changes, the project's
+    /// folder was moved or replaced.
     root_inode: Option<u64>,
 }
 
@@ -369,6 +370,7 @@ impl Provider for LocalProvider {
         let folder =
             self.instances.open(id)?.ok_or_else(|| ProviderError::Unknown { id: id.into() })?;
         self.stop_daemon_and_tasks(&folder)?;
+        // No process uses a moved folder's old path any more, so record the new one.
         if self.instances.is_moved(id) { folder.note_path() } else { Ok(()) }
     }
 
@@ -408,7 +410,7 @@ fn inode(path: &Path) -> Option<u64> {
 /// Whether a daemon's socket accepts connections but then sends nothing. An HTTP/2 server sends its
 /// settings without waiting for a request (RFC 9113, 3.4), so we need not send a request.
 fn hangs(socket: &Path) -> bool {
-    // If nothing listens, the daemon is still starting, or already shutting down.
+    // A daemon that does not listen is still starting or already shutting down, but not hung.
     let Ok(path) = SocketPath::of(socket) else { return false };
     block_on(async {
         let Ok(mut stream) = Async::<UnixStream>::connect(path.as_path()).await else {

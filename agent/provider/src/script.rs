@@ -34,7 +34,8 @@ pub const SETTINGS: &str = "settings";
 pub type ScriptCaller =
     Box<dyn Fn(&str, Vec<Value>) -> Result<Option<Value>, FunctionError> + Send + Sync>;
 
-/// The error of whatever runs the script, which this crate does not know.
+/// An error from a call of the script. It is boxed, because this crate does not depend on the code
+/// that runs scripts.
 pub type FunctionError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Creates, starts, stops and terminates the machines of one cluster. All calls block.
@@ -253,7 +254,7 @@ impl Provider for ScriptProvider {
     }
 
     fn is_gone(&self, id: &str) -> bool {
-        // After an error, the machine is only unlisted, and the next list asks again.
+        // After an error, do not declare the machine gone. The leader's next listing asks again.
         matches!(self.call_if_exported("is_gone", vec![id.into()]), Ok(Some(Value::Bool(true))))
     }
 
@@ -300,6 +301,7 @@ impl Provider for ScriptProvider {
     }
 }
 
+/// Parses the launch parameter `settings`, which the script's `launch` and `check_launch` get.
 fn settings(parameters: &BTreeMap<String, String>) -> Result<Value, ProviderError> {
     let text = parameters.get(SETTINGS).cloned().unwrap_or_default();
     serde_json::from_str(&text)

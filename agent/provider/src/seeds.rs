@@ -44,8 +44,9 @@ pub async fn resolve(seeds: &[String]) -> Vec<String> {
 }
 
 /// Returns whether at least one seed (an address, host name or list of managers) can be looked up
-/// with a definite result, even the result that the name or list does not exist. If none can,
-/// finding no manager proves nothing: a cluster may exist, but be hidden by a network failure.
+/// with a definite result. An unknown host name and a 404 for a list are definite too, but an
+/// unreadable file is not. If no seed has such a result, finding no manager proves nothing: a
+/// cluster may exist, but be hidden by a network failure.
 pub async fn any_answers(seeds: &[String]) -> bool {
     let answers = |seed: &String| match is_list(seed) {
         true => fetch(seed, None).is_ok_and(|text| parse(&text.unwrap_or_default()).is_ok()),

@@ -103,11 +103,13 @@ WantedBy=multi-user.target
 /// `/etc/systemd/system/disco-runner.service`.
 ///
 /// Tasks inherit the settings of this unit. So it has no settings that restrict processes, like
-/// `ProtectSystem` or `NoNewPrivileges`. When systemd restarts the runner, the tasks keep running
-/// (`KillMode`). At a shutdown, the runner stops the tasks while the network is still there
-/// (`After`), and each task gets the grace period that it has declared (`TimeoutStopSec`). The unit
-/// must not name the tasks' scope: systemd would keep a scope that has stopped, and refuse the next
-/// scope.
+/// `ProtectSystem` or `NoNewPrivileges`.
+///
+/// When systemd restarts the runner, the tasks keep running (`KillMode`). At a shutdown, the runner
+/// stops the tasks while the network is still there (`After`), and each task gets the grace period
+/// that it has declared (`TimeoutStopSec`). The unit must not refer to `disco-tasks.scope`, the
+/// systemd scope of the tasks. Systemd would then keep that scope loaded after it has stopped, and
+/// refuse to create it again.
 ///
 /// `ExecStartPre` adds routing rules that prevent the services' Unix users from reaching the
 /// cloud's metadata service, which hands out the machine's credentials. The unit starts even if
@@ -267,9 +269,10 @@ pub fn labelled<'a>(
     Ok(table.to_string())
 }
 
-/// Returns a script for root that switches the runner to this program while the tasks keep running.
-/// If root has no copy of the program, the script changes nothing and prints [`MISSING`]. In that
-/// case, put the program into [`RUNNER_NEW`], named `discod`, and run the script again.
+/// Returns a script for root that upgrades the runner to the `discod` whose SHA-256 is `program`,
+/// while the tasks keep running. If root has no copy of that program, the script changes nothing
+/// and prints `MISSING`. In that case, put the program into `RUNNER_NEW`, named `discod`, and run
+/// the script again.
 ///
 /// If root has no copy of the program yet, the digest must come from the administrator and not from
 /// a node. Otherwise a compromised node could make root run any program.
@@ -348,7 +351,9 @@ rm -rf /etc/disco /var/lib/disco /var/lib/disco-runner /run/disco /usr/local/lib
 /// How a newly installed node gets into a cluster.
 #[derive(Debug, Clone)]
 pub enum JoinMethod<'a> {
+    /// The node creates a new cluster.
     Originate,
+    /// The node joins with this token, through one of the nodes at the addresses `seeds`.
     Join { seeds: &'a [String], token: &'a str },
 }
 

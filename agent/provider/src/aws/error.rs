@@ -62,7 +62,8 @@ pub(super) fn is_image_gone(code: &ErrorCode) -> bool {
     *code == ErrorCode::ImageNotFound || code.as_str() == "InvalidAMIID.Unavailable"
 }
 
-/// Whether EC2 has refused a launch because of the account or the parameters, not the zone.
+/// Whether EC2 has refused a launch for a reason that another zone would not change: the image or
+/// the key pair is missing, or the account has reached its quota.
 pub(crate) fn is_refused_in_all_zones(error: &ProviderError) -> bool {
     use ErrorCode::{InstanceLimitExceeded, KeyPairNotFound, VcpuLimitExceeded};
     let ProviderError::Cloud { source, is_final: true, .. } = error else { return false };
@@ -161,6 +162,7 @@ pub fn remedy(error: &Error) -> Option<String> {
     Some(format!("{cause} ({}): {remedy}", code.as_str()))
 }
 
+/// Whether the error says that the instance does not exist, or that its id is malformed.
 pub(crate) fn is_unknown_instance(error: &Error) -> bool {
     matches!(error.code(), Some(ErrorCode::InstanceNotFound | ErrorCode::InstanceMalformed))
 }

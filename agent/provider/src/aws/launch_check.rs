@@ -74,6 +74,8 @@ fn has_fallback(error: &Error) -> bool {
     error.code().is_some_and(|code| code.is_capacity() || *code == ErrorCode::SpotRoleMissing)
 }
 
+/// Whether EC2 has definitely refused the request, as opposed to throttling it or leaving its
+/// outcome unknown.
 fn is_refusal(error: &Error) -> bool {
     !error.is_ambiguous() && error.code().is_some_and(|code| !code.is_throttling())
 }

@@ -35,7 +35,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// Names of launch parameters, in addition to those in `model`.
+/// Names of the launch parameters for AWS, in addition to the general ones in
+/// `disco_model::machines::instance::parameter`.
 pub mod parameter {
     pub const REGION: &str = "region";
     /// The server to ask instead of Amazon, for tests.
@@ -63,7 +64,8 @@ pub mod parameter {
     pub const PUBLIC_ADDRESS: &str = "public_address";
     /// The instance profile, which gives nodes the permission to launch instances.
     pub const INSTANCE_PROFILE: &str = "instance_profile";
-    /// SHA-256 of the program, by architecture as `uname -m` names it.
+    /// The SHA-256 of the `discod` that a new machine downloads, for each architecture as
+    /// `uname -m` names it.
     pub const PROGRAM_SHA256_ARM64: &str = "discod.aarch64";
     pub const PROGRAM_SHA256_X86_64: &str = "discod.x86_64";
 }
@@ -137,6 +139,7 @@ impl AwsProvider {
         self.cluster
     }
 
+    /// Returns the filter that restricts a search to resources with this cluster's tag.
     fn cluster_filter(&self) -> Filter {
         Filter::tag(tags::CLUSTER, self.cluster.to_string())
     }

@@ -5,8 +5,9 @@ use sigv4_ec2::Tags;
 
 /// The cluster that a resource belongs to. Everything that we create has this tag.
 pub const CLUSTER: &str = "disco:cluster-id";
-/// The operation that launched the instance.
+/// The unique id of the launch that created the instance.
 pub(crate) const OPERATION: &str = "disco:operation";
+/// The instance's number in the cluster, like the 3 in the node name `n3`.
 pub(crate) const ORDINAL: &str = "disco:ordinal";
 /// The number of the volume that a disk belongs to. The root disks of machines do not have this
 /// tag.

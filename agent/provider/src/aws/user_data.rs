@@ -1,10 +1,11 @@
 //! The script that a launched machine runs at its first start. It installs the node, so the user
 //! need not log in to the machine.
 //!
-//! It is a shell script, which cloud-init runs once, as root. Any process on the machine can read
-//! the script, so it contains nothing sensitive. It has only the addresses of existing nodes
-//! (seeds), the CA's certificate, and a join token that works only for this machine. The machine
-//! gets the program from a node, and checks the program's digest.
+//! It is a shell script, which cloud-init runs once, as root. Any process on the machine may be
+//! able to read the script, so Disco puts no lasting secret into it: only the addresses of existing
+//! nodes (seeds), the CA's certificate, and a join token that works only for this machine. The
+//! user's `setup` script, if any, is included as it is. The machine gets the program from a node,
+//! and checks the program's digest.
 
 use super::{super::ProviderError, parameter};
 use crate::{
@@ -128,7 +129,8 @@ pub fn section(region: &str, endpoint: &str) -> toml::Table {
         .collect()
 }
 
-/// Whether a shell takes every character literally.
+/// Whether the text has only the characters of an address or a digest, so that it cannot inject a
+/// command when it goes into a shell script unquoted.
 fn is_plain(text: &str) -> bool {
     text.bytes().all(|b| b.is_ascii_alphanumeric() || b".:-[]".contains(&b))
 }

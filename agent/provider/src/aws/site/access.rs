@@ -1,7 +1,7 @@
 //! The rules of the security group that let `disco` reach the nodes' port.
 //!
-//! Users may add rules of their own, which Disco must never remove. So each rule that Disco adds
-//! has a description that begins with `MARK`.
+//! Users may add rules of their own for this port, which Disco must not remove with its own. So
+//! each rule that Disco adds has a description that begins with `MARK`.
 
 use super::{
     super::{AwsProvider, error::aws_error},
@@ -29,7 +29,8 @@ pub struct PortAccess {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AdmittedSource {
     /// An address range, or the id of a security group or prefix list. If the rule opens other
-    /// ports too, a remark follows, so that the text never equals a range of `allow`.
+    /// ports too, ` (with other ports)` is appended, so that the rule is not mistaken for one of
+    /// the ranges in the user's option `allow`.
     pub source: String,
     /// Who added the rule, and when. `None`: the rule is not marked as Disco's.
     pub origin: Option<String>,

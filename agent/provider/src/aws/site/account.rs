@@ -10,10 +10,11 @@ use std::{
     time::Duration,
 };
 
-/// The vCPUs of running instances of the standard families (EC2 User Guide, "On-Demand Instance
-/// quotas" and "Spot Instance quotas").
+/// The codes in Service Quotas for the vCPUs of running instances of the standard families (EC2
+/// User Guide, "On-Demand Instance quotas" and "Spot Instance quotas").
 const ON_DEMAND_CPUS: &str = "L-1216C47A";
 const SPOT_CPUS: &str = "L-34B43A08";
+/// The code in Service Quotas for the number of Elastic IP addresses.
 const ADDRESSES: &str = "L-0263D0A3";
 /// Well-formed ids for dry runs of calls whose resource does not exist yet.
 const NO_INSTANCE: &str = "i-00000000000000000";

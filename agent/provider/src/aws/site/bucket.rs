@@ -14,7 +14,9 @@ use disco_model::volumes::backup_options::{Bucket, OLD_VERSIONS_DAYS};
 use sigv4_ec2::{Error, ErrorCode};
 use std::collections::BTreeSet;
 
+/// The policy for a backup bucket is named with this prefix and the bucket's name.
 const PREFIX: &str = "disco-bucket-";
+/// The name of the policy that lets nodes read the backups of earlier clusters.
 const FOR_RESTORE: &str = "disco-old-copies";
 
 impl AwsProvider {
@@ -84,7 +86,9 @@ impl AwsProvider {
         )
     }
 
-    /// Lets the nodes' role read the folders of earlier clusters, each given as `BUCKET/CLUSTER`.
+    /// Lets the nodes' role read the backups of earlier clusters, so that they can be restored.
+    /// Each of the `folders` is given as `BUCKET/CLUSTER`. They replace the folders of an earlier
+    /// call.
     ///
     /// # Errors
     /// A request to AWS failed.

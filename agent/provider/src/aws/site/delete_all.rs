@@ -140,7 +140,7 @@ impl AwsProvider {
     /// Otherwise, a missing permission to list disks is not an error.
     ///
     /// # Errors
-    /// A request to AWS failed, or a machine outside the cluster has a disk.
+    /// A request to AWS failed, or one of the disks is attached to a machine outside the cluster.
     pub fn delete_disks(
         &self,
         may_exist: bool,

@@ -2,8 +2,8 @@
 //! permissions.
 //!
 //! The permissions are a policy of their own, so writing the role's main policy never changes them.
-//! The policy's name ends with the size limit, like `disco-disks-10`. So any project folder learns
-//! the limit from the list of the role's policies.
+//! The policy's name ends with the size limit in GiB, like `disco-disks-10`. So `disco` can find
+//! out the limit on any administrator's machine, by listing the role's policies.
 
 use super::{
     super::{AwsProvider, error::aws_error, tags},

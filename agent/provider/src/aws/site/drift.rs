@@ -18,8 +18,11 @@ struct Change {
 enum Repair {
     /// This code does not repair the difference.
     None,
+    /// Lets the members of the security group with this id reach each other.
     OpenBetweenNodes(String),
+    /// Removes a rule from the security group with this id.
     Close(String, Rule),
+    /// Sets the `Name` tag of a resource. The fields are its id and the name.
     Tag(String, String),
 }
 
@@ -111,7 +114,9 @@ fn check_rules(group: &SecurityGroup, add: &mut impl FnMut(String, String, Repai
     }
 }
 
-/// Returns whether an inbound rule may stay in the cluster's security group.
+/// Returns whether an inbound rule may stay in the cluster's security group. A rule may stay if it
+/// admits only specific sources and not SSH, or if it opens just the nodes' port or one service
+/// port.
 fn is_accepted(rule: &Rule) -> bool {
     let is_restricted = !is_for_everybody(rule) && !rule.lets_in_tcp(SSH);
     let opens_only_node_port = || *rule == Rule::tcp(PORT, rule.peer.clone());

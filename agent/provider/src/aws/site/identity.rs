@@ -10,6 +10,7 @@ use crate::ProviderError;
 use sigv4_ec2::{Error, ErrorCode, InstanceProfile, PublicKey};
 use std::collections::BTreeMap;
 
+/// The name of the main inline policy of the nodes' role.
 const POLICY: &str = "disco";
 
 impl AwsProvider {
@@ -93,8 +94,8 @@ impl AwsProvider {
         Ok(name)
     }
 
-    /// Gives the nodes' role the permissions that it needs to launch machines with these
-    /// parameters.
+    /// Rewrites the main policy of the nodes' role, so that nodes may launch only machines with the
+    /// parameters `launch`. Call this when those parameters change.
     pub fn limit_role(&self, launch: &BTreeMap<String, String>) -> Result<(), ProviderError> {
         let put = self.client.put_role_policy(&self.name(), POLICY, &self.policy(launch));
         put.map_err(|error| aws_error("set the permissions of the nodes' role", error))
@@ -198,12 +199,15 @@ impl AwsProvider {
 
     /// Builds the main policy of the nodes' role. A node must put the cluster's tag on the
     /// resources that it creates, and may change only resources that have this tag (IAM User Guide,
-    /// "Controlling access to AWS resources using tags"). A launch may use only the cluster's
-    /// region, and the image, type, disk size, key pair and security group that the parameters
-    /// name. So a compromised node can launch more of the same machines, up to the account's
-    /// limits. IAM cannot keep the node from adding disks to a launch, or from letting the disks
-    /// outlive the machine. But each disk has the cluster's tag, at most the root disk's size, and
-    /// no speed that costs extra.
+    /// "Controlling access to AWS resources using tags").
+    ///
+    /// A launch may use only the cluster's region and key pair, and the image, type, disk size,
+    /// subnet and security group that the parameters name. So a compromised node can launch more of
+    /// the same machines, up to the account's limits.
+    ///
+    /// IAM cannot keep the node from adding disks to a launch, or from letting the disks outlive
+    /// the machine. But each disk has the cluster's tag, at most the root disk's size, and no speed
+    /// that costs extra.
     ///
     /// The permissions for the disks of volumes are in a second policy (`disk_policy.rs`).
     fn policy(&self, launch_parameters: &BTreeMap<String, String>) -> String {

@@ -2,8 +2,9 @@
 //! a role, a bucket.
 //!
 //! `disco` creates these resources. It finds each one again by our tags or by its name, so
-//! repeating the creation does not produce a duplicate. The nodes use them but never change them.
-//! Only this module lists and removes them, so nothing that costs money is forgotten.
+//! repeating the creation does not produce a duplicate. The nodes use them, and the leader moves
+//! the public address, but nodes never create or delete them. Only this module removes them, so
+//! nothing that costs money is forgotten.
 
 mod access;
 mod account;
@@ -34,11 +35,12 @@ use disco_model::machines::instance::parameter::SPOT;
 use sigv4_ec2::{Architecture, CpuCredits, Image};
 use std::collections::BTreeMap;
 
-/// Two vCPUs and 1 GiB for about six dollars a month. Disco's own memory limits are designed for
-/// this instance type.
+/// The default instance type: two vCPUs and 1 GiB for about six dollars a month. Disco's own memory
+/// limits are designed for it.
 pub const INSTANCE_TYPE: &str = "t4g.micro";
-/// The disk size that Ubuntu's images need.
+/// The default size of a root disk, which is what Ubuntu's images need.
 pub const DISK_GIB: u32 = 8;
+/// How many characters of the cluster's name go into the names of its resources.
 const NAME_LETTERS_MAX: usize = 40;
 
 /// The kind of machines that the user wants.
@@ -196,6 +198,7 @@ impl AwsProvider {
         })
     }
 
+    /// Returns the tags for the cluster's key pair, security group, address and role.
     fn own_tags(&self) -> sigv4_ec2::Tags {
         tags::of_cluster(self.cluster, &self.name())
     }

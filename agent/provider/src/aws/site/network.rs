@@ -188,7 +188,8 @@ impl AwsProvider {
             .map_err(|e| aws_error("close port 22", e))
     }
 
-    /// Closes port 22 for all addresses.
+    /// Removes every rule of the security `group` that lets TCP port 22 in. That includes rules
+    /// that a user has added, and rules for a wider range of ports or for all protocols.
     pub fn close_ssh(&self, group: &str) -> Result<(), ProviderError> {
         let groups = until_known(|| self.client.describe_security_groups(&[group.to_owned()], &[]));
         let groups = groups.map_err(|e| aws_error("look for the security group", e))?;
@@ -265,8 +266,9 @@ impl AwsProvider {
         }
     }
 
-    /// Points the address to an instance; both may be new. Waits until EC2 lists the change,
-    /// because the list decides at which address `disco` logs in.
+    /// Attaches the Elastic IP address `allocation` to an instance. Both may be new, so this
+    /// retries while EC2 does not know them. Then waits until EC2 lists the address as attached,
+    /// because `disco` uses that list to choose the address for its SSH login.
     pub fn point_address(&self, allocation: &str, instance: &str) -> Result<(), ProviderError> {
         until_known(|| self.client.associate_address(allocation, instance))
             .map_err(|e| aws_error("attach the public address", e))?;

@@ -27,8 +27,8 @@ pub(crate) fn until_listed<T, E>(
     repeat(search, |answer| answer.as_ref().is_ok_and(|found| !is_complete(found)))
 }
 
-/// Repeats a call with exponential backoff while its answer `is_early`, for up to `UNKNOWN_MAX`.
-/// Returns the last answer.
+/// Repeats a call with exponential backoff, for up to `UNKNOWN_MAX`, while `is_early` says that its
+/// answer does not yet reflect a recent change. Returns the last answer.
 pub(crate) fn repeat<T>(mut call: impl FnMut() -> T, is_early: impl Fn(&T) -> bool) -> T {
     let started = Instant::now();
     let mut pause = PAUSE_MIN;

@@ -47,8 +47,8 @@ impl From<Volume> for DataDisk {
 }
 
 impl AwsProvider {
-    /// Lists the disks of the cluster's volumes, and its other disks that no machine has. The root
-    /// disks of existing machines are left out.
+    /// Lists the cluster's disks that may hold the user's data: those of its volumes, and any other
+    /// disk that is not attached, such as a root disk that has outlived its machine.
     pub fn data_disks(&self) -> Result<Vec<DataDisk>, ProviderError> {
         let all = self.disks(Filter::new("tag-key", [tags::CLUSTER]))?;
         let mut disks: Vec<DataDisk> = all.into_iter().map(DataDisk::from).collect();
@@ -100,7 +100,8 @@ impl AwsProvider {
         })
     }
 
-    /// Begins to attach the disk to its reader.
+    /// Begins to attach the disk to `reader`, the temporary machine that `launch_reader` has
+    /// launched.
     pub fn attach_to_reader(&self, disk: &str, reader: &str) -> Result<(), ProviderError> {
         super::propagation::until_known(|| self.client.attach_volume(disk, reader, READER_DEVICE))
             .map_err(|e| aws_error("attach the disk", e))
