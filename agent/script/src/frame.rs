@@ -95,9 +95,12 @@ pub(crate) struct Response {
 /// A message from the host to the child.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ToChild {
-    /// The first frame: the modules, and the limits that the child itself enforces. If `rehearsal`
-    /// is set, the child refuses the script's calls of `run` and `fetch`. For `confined` and
-    /// `converts_values`, see `confined` and `legacy_value_conversion` of `ScriptOptions`.
+    /// The first frame: the modules, and the limits that the child itself enforces.
+    ///
+    /// `home` is the cluster and the project of a cluster.js. With `rehearsal`, the child refuses
+    /// the script's calls of `run` and `fetch`. With `confined`, it refuses `run`, and a `fetch` of
+    /// addresses that only this machine can reach. With `converts_values`, it silently converts
+    /// values that JSON cannot represent, as earlier releases did.
     Start {
         modules: Modules,
         home: Option<ProjectContext>,

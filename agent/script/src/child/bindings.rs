@@ -63,6 +63,7 @@ pub(super) struct BindingState {
     pub mode: Cell<ScriptMode>,
     pub console: RefCell<Console>,
     events: Sender<Event>,
+    /// The script's requests whose promises are not settled yet, by id.
     requests: RefCell<BTreeMap<u64, Request>>,
     last_request_id: Cell<u64>,
     pub fetches: JobQueue,
@@ -71,15 +72,17 @@ pub(super) struct BindingState {
     dry_run: bool,
     confined: bool,
     pub project_context: Option<ProjectContext>,
-    /// See [`crate::LOCAL_RUN`].
+    /// Whether `disco --local` runs the script on a local cluster, instead of the one that it
+    /// names.
     pub is_local_run: bool,
-    /// See `ScriptOptions::legacy_value_conversion`.
+    /// Whether values that JSON cannot represent are converted silently, as in earlier releases.
     pub legacy_value_conversion: bool,
     /// The warnings that were printed, so that each is printed only once.
     warned: RefCell<BTreeSet<String>>,
     started: Instant,
 }
 
+/// An asynchronous request of the script, such as a `fetch`, that has no result yet.
 struct Request {
     /// The name of the call in error messages, for example `cluster.scale()` or `fetch()`.
     call_name: String,
@@ -87,7 +90,8 @@ struct Request {
     promise: JsPromise,
     /// The step that follows when the host has answered.
     next_step: Option<Step>,
-    /// `Response::request`, if the host records the result.
+    /// The hash of the request's arguments, under which the host records the result to replay it in
+    /// later runs. `None` if the result is not recorded.
     recording_key: Option<u64>,
 }
 
@@ -573,6 +577,8 @@ fn set_timer(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<J
         .map(JsValue::from)
 }
 
+/// `set_timer_kind(id, kind)`: changes whether the script's current call waits for a timer. This
+/// implements Node's `ref()` and `unref()`.
 fn set_timer_kind(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let id = args.get_or_undefined(0).to_u32(context)?;
     let kind = timer_kind(&raw_string_argument(args, 1, context)?);
@@ -636,24 +642,27 @@ fn load(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValu
     prelude::compile(&string_argument(args, 0, context)?, context)
 }
 
-/// Turns on the search for the marks that stand for secrets. Returns the word that each mark
-/// contains.
+/// Turns on the search for marks, the placeholders that stand for secrets in a script's strings.
+/// Returns the word that each mark contains, from which the prelude builds them.
 fn expect_marks(_: &JsValue, _: &[JsValue], _: &mut Context) -> JsResult<JsValue> {
     secrets::expect_marks();
     Ok(JsString::from(secrets::WORD).into())
 }
 
+/// `has_mark(text)`: returns whether the text contains the placeholder for a secret.
 fn has_mark(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     Ok(secrets::contains_placeholder(&raw_string_argument(args, 0, context)?).into())
 }
 
-/// Returns whether the calling function was itself called by the prelude.
+/// Returns whether the calling function was itself called by the prelude. String methods use this
+/// to let Disco's own JavaScript, but not the user's, take apart a text that contains a secret.
 fn is_called_by_prelude(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let caller = context.stack_trace().nth(1).map(|frame| frame.position().path.to_string());
     Ok((caller.as_deref() == Some(PRELUDE_NAME)).into())
 }
 
-/// `is_in_source(text)`: returns whether one of the script's loaded files contains the text.
+/// `is_in_source(text)`: returns whether one of the script's loaded files contains the text. The
+/// prelude uses this to tell an accidental `[object Object]` from one that the author has written.
 fn is_in_source(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let text = string_argument(args, 0, context)?;
     Ok(context

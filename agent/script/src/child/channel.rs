@@ -58,11 +58,12 @@ impl HostChannel {
         Ok(())
     }
 
+    /// Whether the host believes that the script is running, and so counts its time.
     pub(super) fn is_busy(&self) -> bool {
         self.busy.get()
     }
 
-    /// Like `set_busy`, but sends no frame, because the host already knows the new state.
+    /// Records whether the script is running, without a message to the host, which knows already.
     pub(crate) fn set_busy_silently(&self, busy: bool) {
         self.busy.set(busy);
     }

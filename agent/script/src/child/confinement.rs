@@ -78,6 +78,7 @@ impl PrivatePorts {
         Ok(())
     }
 
+    /// Returns whether `ip` belongs to this machine or another node. May query a name server.
     fn is_node(&self, ip: IpAddr) -> bool {
         let resolved = self.hosts.iter().flat_map(|host| (host.as_str(), 0).to_socket_addrs());
         is_own(ip) || resolved.flatten().any(|node| node.ip() == ip)

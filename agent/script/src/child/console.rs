@@ -82,6 +82,7 @@ impl Console {
         if self.dropped > 0 && !self.is_over_byte_limit { self.window_end() } else { None }
     }
 
+    /// Returns the warning about dropped lines, if the second in which they were dropped is over.
     pub(crate) fn handle_tick(&mut self, now: Instant) -> Lines {
         if self.poll_deadline().is_some_and(|at| now >= at) {
             self.take_dropped_lines_warning()
@@ -90,7 +91,8 @@ impl Console {
         }
     }
 
-    /// Ends this run; the next one starts with fresh limits.
+    /// Ends this run, so that the next one starts with fresh limits. Returns a last warning about
+    /// dropped lines, if there are any.
     pub(super) fn finish(&mut self) -> Lines {
         let last = self.take_dropped_lines_warning();
         *self = Console::default();

@@ -198,7 +198,8 @@ impl Engine {
         (functions, other_exports)
     }
 
-    /// Searches cluster.js for a `configure` that it does not export. Other scripts have no such hook.
+    /// Searches cluster.js for a function `configure` that it declares but does not export. Returns
+    /// `None` for other scripts, which have no such hook.
     pub(super) fn find_unexported_configure(&self) -> Option<UnexportedConfigure> {
         if self.api_state.mode.get() == ScriptMode::Client {
             return None;
@@ -437,7 +438,8 @@ impl Engine {
         parse_result(text.as_deref().unwrap_or("null"))
     }
 
-    /// Resolves or rejects the promise of request `id`.
+    /// Resolves or rejects the promise of the script's asynchronous request `id`, such as a
+    /// `fetch`.
     pub(super) fn settle(
         &mut self,
         id: u64,

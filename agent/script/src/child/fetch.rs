@@ -27,7 +27,7 @@ use disco_model::base::limits::{FETCH_BODY_BYTES_MAX, FETCH_TIMEOUT_MS};
 
 /// The limit of the Fetch standard. `Prepared::redirect_to` follows that standard too.
 const REDIRECTS_MAX: usize = 20;
-/// The minimum length of secrets to redact, for texts in which even the shortest must be hidden.
+/// A minimum length for `redact_sent_values` that makes it hide even the shortest secrets.
 const ANY_LENGTH: usize = 1;
 /// The headers that are removed when a redirect leads to another origin.
 const ORIGIN_BOUND_HEADERS: [&str; 4] = ["authorization", "proxy-authorization", "cookie", "host"];
@@ -49,8 +49,11 @@ pub(super) struct Request {
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Redirect {
+    /// Disco follows redirects for the script.
     Follow,
+    /// The script gets the redirect response itself.
     Manual,
+    /// A redirect makes the request fail.
     Error,
 }
 
@@ -67,7 +70,8 @@ pub(super) struct Prepared {
     has_secrets: bool,
     /// If the URL's host name is the name of a service: the URL of the proxy that leads to it.
     pub proxy: Option<String>,
-    /// Set for a script without the permission `run`.
+    /// The resolver that refuses forbidden addresses. Set for a script without the permission
+    /// `run`.
     pub confinement: Option<Confinement>,
 }
 

@@ -170,6 +170,7 @@ impl Jobs {
         self.timers.borrow().keys().next().map(|(at, _)| *at)
     }
 
+    /// Removes the earliest timer if it is due, and returns its callback.
     fn take_due(&self) -> Option<JsFunction> {
         let mut timers = self.timers.borrow_mut();
         let first = timers.first_entry()?;
@@ -208,7 +209,8 @@ impl Jobs {
     }
 }
 
-/// Runs a module load, which completes at its first poll (see the top of this file).
+/// Runs a job that loads a module. Modules are read synchronously, so the job's future completes at
+/// its first poll.
 fn poll_load(job: NativeAsyncJob, context: &mut Context) -> JsResult<()> {
     let context = RefCell::new(context);
     let future = pin!(job.call(&context));

@@ -23,6 +23,7 @@ use disco_model::base::limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX};
 const TYPESCRIPT_HINT: &str = "; Disco does not run TypeScript: compile it first, like `npx esbuild \
     FILE.ts --bundle --format=esm --outfile=FILE.js`, or write types as JSDoc";
 
+/// Boa's module loader for one script. It reads the modules from `source`, and caches them.
 pub(super) struct Loader {
     source: Modules,
     loaded: RefCell<BTreeMap<String, Module>>,

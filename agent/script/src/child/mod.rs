@@ -52,11 +52,11 @@ use disco_os::{syscall, syscall::Resource};
 /// When a script has waited this long, the executor releases memory. Such a script may wait much
 /// longer, for example for a machine to boot or for the user to answer a question.
 const FREE_MEMORY_AFTER: Duration = Duration::from_millis(300);
-/// A script that is called frequently never waits as long as `FREE_MEMORY_AFTER`. So the executor also
-/// releases memory after a call, but at most once in this interval.
+/// A script that is called frequently never waits as long as `FREE_MEMORY_AFTER`. So the executor
+/// also releases memory after a call, but at most once in this interval.
 const PAGE_RELEASE_INTERVAL: Duration = Duration::from_secs(1);
-/// Limits the processor time between two garbage collections, as a multiple of the time that the
-/// last collection took. Boa by itself would wait for more than 2 MB of garbage.
+/// How much CPU time may pass between two garbage collections, as a multiple of the time that the
+/// last collection took. Boa by itself would collect only after more than 2 MB of garbage.
 const WORK_PER_COLLECTION: u32 = 3;
 /// Scripts have a lower priority than normal processes (nice(2)).
 const NICE: i32 = 10;
@@ -157,7 +157,8 @@ struct Executor {
     idle_timeout: Duration,
     /// When memory was last released after a call.
     last_page_release: Instant,
-    /// The processor time from which the end of a call triggers a garbage collection.
+    /// Once the process has used this much CPU time, the end of a call triggers a garbage
+    /// collection.
     next_collection_cpu_time: Duration,
     /// Whether the last call was to configure().
     is_configuring: bool,

@@ -37,9 +37,9 @@ pub(super) fn set_property(
     object.set(js_string!(name), value, throw_on_failure, context).map(drop)
 }
 
-/// Reads an argument as a string, and throws if it contains the placeholder for a secret. All text
-/// that leaves the script passes through here, so a placeholder cannot end up where nothing would
-/// replace it with the secret's value.
+/// Reads an argument as a string, and throws if it contains the placeholder for a secret. Use this
+/// for text that leaves the script or is encoded, so that a placeholder cannot end up where nothing
+/// would replace it with the secret's value.
 pub(super) fn string_argument(
     args: &[JsValue],
     index: usize,

@@ -3,9 +3,9 @@
 use crate::frame::Response;
 use serde_json::Value;
 
-/// The recorded responses that are still unused, in the order in which they arrived. Each has the
-/// id of the call that waits for it, if any. The order matters, because the host identifies hooks
-/// by the order of their registration.
+/// The recorded responses that are still unused, each with the id of the call that waits for it, if
+/// any. They are replayed in the order in which they first arrived. In another order, the script
+/// could register its callbacks in another order too, and the host identifies them by position.
 #[derive(Default)]
 pub(super) struct Replay(Vec<(Response, Option<u64>)>);
 
@@ -14,7 +14,8 @@ impl Replay {
         Replay(responses.into_iter().map(|response| (response, None)).collect())
     }
 
-    /// Reserves a response to `request` for the call `id`. Returns false if there is none.
+    /// Reserves a recorded response for the call `id`, whose arguments have the hash `request`.
+    /// Returns false if no unused response matches, so that the call must really be made.
     pub(super) fn try_reserve(&mut self, request: u64, id: u64) -> bool {
         for (response, call) in &mut self.0 {
             if response.request == request && call.is_none() {

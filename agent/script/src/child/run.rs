@@ -30,8 +30,8 @@ use disco_os::{
 /// When poll(2) reports a pipe as writable, this many bytes can be written without blocking (POSIX
 /// PIPE_BUF).
 const PIPE_BUF: usize = if cfg!(target_os = "macos") { 512 } else { 4096 };
-/// How long to wait for output after a program has ended. After that, only a process that has
-/// left the program's group can still have the output open.
+/// How long to wait for more output after a program has exited. Its process group is killed then,
+/// so only a process that has left the group can keep the pipes open for longer.
 const OUTPUT_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
 #[derive(Deserialize)]

@@ -1,8 +1,8 @@
 //! Keeps the values of secrets out of users' scripts.
 //!
 //! In a script's strings, a placeholder stands for each secret. When the script makes a request,
-//! such a string arrives here as a list of plain texts and names of secrets (`TextWithSecrets`). This module
-//! fills in the values just before the request is sent, and redacts them from output.
+//! such a string arrives here as a list of plain texts and names of secrets (`TextWithSecrets`).
+//! This module fills in the values just before the request is sent, and redacts them from output.
 
 use disco_model::projects::secret_text::in_json;
 use serde::Deserialize;
@@ -14,7 +14,8 @@ use std::sync::{
 use url::{Position, Url};
 
 /// The word that identifies the placeholder for a secret, which `prelude/on_demand/secrets.js`
-/// calls a mark. A placeholder contains it between the two Unicode noncharacters `PLACEHOLDER_DELIMITERS`.
+/// calls a mark. A placeholder contains it between the two Unicode noncharacters
+/// `PLACEHOLDER_DELIMITERS`.
 pub(super) const WORD: &str = "zQ7sEcReT";
 const PLACEHOLDER_DELIMITERS: [char; 2] = ['\u{FDD0}', '\u{FDD1}'];
 /// What output and errors show for a secret.
@@ -30,12 +31,13 @@ pub(super) const MISPLACED_SECRET_ERROR: &str = "a secret is used where it canno
                                     in `env` and `files` of a service, in fetch(), and as the key \
                                     of an HMAC";
 
-/// Whether the script has created a mark. Until then, no text is searched for marks.
+/// Whether the script has created a placeholder. Until then, no text is searched for one.
 static HAS_PLACEHOLDERS: AtomicBool = AtomicBool::new(false);
 /// The values of secrets that this process has sent, in each encoding, longest first. They are
 /// redacted, because a server may repeat them in its response.
 static SENT: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
+/// Turns on the search for placeholders (marks). Call this before the script creates the first one.
 pub(super) fn expect_marks() {
     HAS_PLACEHOLDERS.store(true, Ordering::Relaxed);
 }
@@ -88,6 +90,7 @@ enum Part {
 }
 
 impl TextWithSecrets {
+    /// Returns the names of the secrets in this text.
     pub(super) fn secrets(&self) -> impl Iterator<Item = &str> {
         self.0.iter().filter_map(|part| match part {
             Part::Secret { secret, .. } => Some(secret.as_str()),

@@ -103,12 +103,14 @@ fn url_fields(url: &Url, context: &mut Context) -> JsResult<JsValue> {
     JsValue::from_json(&fields, context)
 }
 
+/// `parse_query(text)`: returns the decoded pairs of name and value in a URL's query string.
 fn parse_query(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let query = raw_string_argument(args, 0, context)?;
     let pairs = form_urlencoded::parse(query.as_bytes()).map(|(name, value)| json!([name, value]));
     JsValue::from_json(&pairs.collect(), context)
 }
 
+/// `encode(text)`: returns the text as UTF-8 bytes.
 fn encode(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     to_uint8_array(string_argument(args, 0, context)?.as_bytes(), context)
 }
@@ -132,6 +134,7 @@ fn from_base64(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult
     decoded.map_or(Ok(JsValue::undefined()), |bytes| to_uint8_array(&bytes, context))
 }
 
+/// `random(count)`: returns that many random bytes from the kernel.
 fn random(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let mut bytes = vec![0; args.get_or_undefined(0).to_u32(context)? as usize];
     SystemRandom::new()
@@ -168,6 +171,8 @@ pub(super) struct Signing {
 }
 
 impl Signing {
+    /// Returns the HMAC of the data, in base64. `secrets` maps the names of the secrets in the key
+    /// to their values.
     pub(super) fn sign(&self, secrets: &Value) -> Result<Value, String> {
         let key =
             hmac::Key::new(algorithm(&self.hash), self.key.with_secret_values(secrets).as_bytes());

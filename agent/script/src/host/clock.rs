@@ -134,8 +134,8 @@ impl Clock {
         }
     }
 
-    /// Call this when the script reports that it is running, or when the host has sent it a message
-    /// that wakes it.
+    /// Records that the script runs again. Call this when the script reports that, or when the host
+    /// has sent it a message that wakes it.
     pub(crate) fn handle_busy(&mut self, sample: ExecutorSample) {
         self.last_sample = sample;
         self.running_since.get_or_insert(sample);
@@ -162,8 +162,9 @@ impl Clock {
         }
     }
 
-    /// Whether a limit is really exceeded. Reaching the deadline does not prove this, because the
-    /// script may have used less CPU time than the wall time that has passed.
+    /// Records a new measurement, and returns whether it shows that a limit is exceeded. That an
+    /// earlier deadline has passed does not prove this, because the script may have used less CPU
+    /// time than the wall time that has passed.
     pub(super) fn is_limit_exceeded(&mut self, sample: ExecutorSample) -> bool {
         self.last_sample = sample;
         self.poll_deadline().is_some_and(|(at, _)| at <= sample.now)
@@ -214,8 +215,8 @@ impl Clock {
     }
 }
 
-/// Returns the remaining part of a limit. If at most a hundredth of the limit remains, returns
-/// zero, to avoid one more check.
+/// Returns how much of the limit `bound` remains after `spent`. If at most a hundredth remains,
+/// returns zero, so that the caller does not measure again at ever shorter intervals.
 fn time_left(bound: Duration, spent: Duration) -> Duration {
     let left = bound.saturating_sub(spent);
     if left <= bound / 100 { Duration::ZERO } else { left }

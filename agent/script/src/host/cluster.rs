@@ -71,7 +71,8 @@ impl ScriptHost {
         Ok((cluster_name, declared))
     }
 
-    /// Whether the script may export `leader` or `follower`.
+    /// Whether the script exports `leader` or `follower`, the hooks for a change of the node's
+    /// role. Also true if its exports are not known yet.
     pub fn has_role_hooks(&self) -> bool {
         self.exports.as_ref().is_none_or(|exports| exports.has("leader") || exports.has("follower"))
     }

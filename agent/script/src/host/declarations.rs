@@ -29,10 +29,10 @@ use disco_model::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Declarations {
     pub declaration: Declaration,
-    /// See `ScriptReport::builds`.
+    /// The `build` option of each image that must be built, as JSON, by the name of the image.
     pub builds: BTreeMap<String, String>,
-    /// In the order in which they were registered; `None` stands for a timer that the script has
-    /// stopped.
+    /// What triggers each of the script's callbacks, in the order in which they were registered.
+    /// `None` stands for a timer that the script has stopped.
     pub registrations: Vec<Option<RegistrationKind>>,
     /// The name of each registration's function.
     functions: Vec<String>,
@@ -94,7 +94,8 @@ impl Declarations {
         fingerprint_of(&(&self.declaration, hooks))
     }
 
-    /// Returns the registrations that were not stopped, with their numbers.
+    /// Returns the callbacks that the daemon must call, without stopped timers. Each has its
+    /// position among all registered callbacks as its number.
     pub fn to_be_called(&self) -> Vec<HookRegistration> {
         let numbered = (0..).zip(&self.registrations).zip(self.functions.iter().cloned());
         numbered
@@ -239,6 +240,8 @@ fn function_name(registration: &Value) -> String {
     }
 }
 
+/// Parses the option `nodes`, the range within which the number of nodes follows the load. Returns
+/// `None` if a field is missing, as with null.
 fn node_range(value: &Value) -> Option<NodeRange> {
     let number = |field: &str| u32::try_from(value[field].as_u64()?).ok();
     Some(NodeRange {
@@ -264,6 +267,7 @@ fn read_seeds(value: &Value) -> Result<Seeds, String> {
     Ok(Seeds { at: seed, has_function: value["has_function"] == true })
 }
 
+/// Parses the option `certificates`: the URL of an ACME CA, and optionally its root certificate.
 fn certificates(value: &Value) -> Option<CertificateAuthority> {
     Some(CertificateAuthority::new(
         value["url"].as_str()?,

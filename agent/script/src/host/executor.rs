@@ -33,8 +33,8 @@ use disco_os::{process, syscall, syscall::ChildSetup};
 /// How much of a dead executor's stderr is read.
 const STDERR_BYTES_MAX: usize = 4096;
 
-/// What the executor has done so far. If a caller drops a call before it is done, the state stays
-/// `Working`, and the executor cannot be used any more.
+/// How far the executor has run the script. The first four states are in order of progress, so they
+/// can be compared.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum State {
     /// No module is loaded yet.
@@ -44,6 +44,8 @@ pub(super) enum State {
     Initialized,
     /// In addition, configure() has registered the functions that are called later.
     Configured,
+    /// A load or a call is in progress. If its future is dropped, the state stays `Working`, and
+    /// the executor cannot be used any more.
     Working,
 }
 

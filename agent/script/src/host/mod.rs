@@ -39,9 +39,11 @@ use disco_os::syscall;
 pub struct ScriptHost {
     options: ScriptOptions,
     executor: Option<Executor>,
+    /// The name of the script's main module, once it is known.
     file: Option<String>,
-    /// What the last configure() of cluster.js has registered.
+    /// What triggers each callback that the last `configure()` of cluster.js has registered.
     registrations: Option<Vec<Option<RegistrationKind>>>,
+    /// The responses to the `fetch` and `run` calls of `configure()`, to be replayed in later runs.
     recording: Recording,
     /// The exports found by the last load.
     exports: Option<Exports>,
@@ -71,7 +73,8 @@ impl ScriptHost {
         Ok(host)
     }
 
-    /// Evaluates the module `file` (a name inside the modules: `client.js`).
+    /// Evaluates the module `file`, such as `client.js`, and returns its exports. Later calls go to
+    /// this module. `ops` prints the script's output and carries out its operations.
     ///
     /// # Errors
     /// Any [`ScriptError`]. The next call then starts a new executor.
@@ -292,7 +295,8 @@ impl ScriptHost {
     /// function in error messages.
     ///
     /// If the child exceeds `time_limits` or fails, it is killed, and the error says why.
-    /// `NoAnswer::ExitedWhileIdle` means that it had already exited, so the caller can retry with a new one.
+    /// `NoAnswer::ExitedWhileIdle` means that it had already exited, so the caller can retry with a
+    /// new one.
     async fn exchange(
         &mut self,
         request: ToChild,
@@ -380,6 +384,7 @@ impl ScriptHost {
         }
     }
 
+    /// Returns the time limits for one load or call. `whole` is its wall-time limit, if it has one.
     fn time_limits(&self, mode: ScriptMode, whole: Option<Duration>) -> TimeLimits {
         TimeLimits {
             cpu_without_pause: self.options.limits.busy,
@@ -399,6 +404,7 @@ impl ScriptHost {
         ScriptLocation { file: self.file.clone().unwrap_or_default(), hook }
     }
 
+    /// Stops a child whose answer does not fit the request, and returns the error for that.
     fn unexpected_answer(&mut self, hook: Option<String>) -> ScriptError {
         self.stop();
         ScriptError::Communication {

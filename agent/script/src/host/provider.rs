@@ -28,8 +28,8 @@ use crate::{
 /// call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Everything that a call needs. As JSON, it is the value of the secret `secret::PROVIDER`. It has
-/// no `Debug`, because of the token.
+/// Everything that is needed to run a provider script, including the cloud's API token. The cluster
+/// stores it as JSON in the secret `secret::PROVIDER`. It has no `Debug`, because of the token.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProviderModule {
@@ -79,12 +79,13 @@ impl ProviderScript {
         ProviderScript { module, host: Mutex::new(host), console }
     }
 
-    /// Calls `function(cloud, ...args)`, and blocks until it has returned. Returns `None` if the
-    /// script does not export the function.
+    /// Calls `function(cloud, ...args)` in the script, and blocks until it has returned. `cloud` is
+    /// an object with the cluster's id, the provider's options and the API token. Returns `None` if
+    /// the script does not export the function.
     ///
     /// # Errors
-    /// The script does not load, throws or exceeds a limit. The message is for the user, and does
-    /// not have the token.
+    /// The script does not load, throws, exceeds a limit, or returns the token. The message is for
+    /// the user, and does not contain the token.
     pub fn call(
         &self,
         function: &str,

@@ -87,8 +87,9 @@ impl ScriptHost {
         }
     }
 
-    /// Returns what a version stores about its first run of `configure`. `declared` is the result
-    /// of that run.
+    /// Returns what the cluster stores with a version of the script about its first run of
+    /// `configure()`: the declarations in `declared`, their hash, and the recorded responses.
+    /// `restore_recording` takes it back, so that any node can repeat the run.
     pub fn evaluation(&self, declared: &Declarations) -> Evaluation {
         let Responses(responses) = &self.recording.responses;
         Evaluation {
@@ -100,11 +101,14 @@ impl ScriptHost {
         }
     }
 
-    /// See `ScriptReport::has_drifted`.
+    /// Whether the last run of `configure()` with real requests has declared something different
+    /// from the recorded run, for example because an outside API now answers differently.
     pub fn has_drifted(&self) -> bool {
         self.recording.has_drifted
     }
 
+    /// Whether the script has functions that the daemon calls later: `leader`, `follower`, or a
+    /// callback that is not stopped.
     fn has_hooks(&self, declared: &Declarations) -> bool {
         self.has_role_hooks() || declared.registrations.iter().any(Option::is_some)
     }
