@@ -30,7 +30,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-const TRACKING_FOLDER: &str = "local-run";
+pub(super) const TRACKING_FOLDER: &str = "local-run";
 const RECORD: &str = "record.json";
 const COPIES: &str = "files";
 /// The extensions of source code and configuration, which people edit and services rarely write.

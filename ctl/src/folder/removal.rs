@@ -4,11 +4,15 @@
 //! files last: first the provider's files, which it needs to find the machines, then the two files
 //! that name the cluster, and finally the lock file. So the remaining files show whether there may
 //! still be machines to look for.
+//!
+//! `.disco/local-run/` is never removed here, because it does not belong to the cluster. It records
+//! which files a local run has written, and may have the only copy of files that the run overwrote.
 
 use crate::{
     folder::{
         context::{CLUSTER, Context, JOURNAL, LOCK, Lock},
         guard::GITIGNORE,
+        local_run::TRACKING_FOLDER,
     },
     terminal::message::{Failure, FailureContext as _},
 };
@@ -22,10 +26,10 @@ use std::{
 const REMOVED_LAST: [&str; 4] = [CLUSTER, JOURNAL, GITIGNORE, LOCK];
 
 impl Context {
-    /// Whether `.disco/` contains at most `cluster.json`, the journal, `.gitignore` and the lock.
-    /// An interrupted removal can leave the folder in this state, because these files are removed
-    /// last. The cluster is gone in that case, because a removal starts only after the cluster has
-    /// ended.
+    /// Whether `.disco/` contains at most `cluster.json`, the journal, `.gitignore`, the lock and
+    /// `local-run/`. An interrupted removal can leave the folder in this state, because these files
+    /// are removed last. The cluster is gone in that case, because a removal starts only after the
+    /// cluster has ended.
     ///
     /// # Errors
     /// The folder cannot be read.
@@ -34,7 +38,9 @@ impl Context {
         let entries =
             fs::read_dir(&folder).with_context(|| format!("cannot read {}", folder.display()))?;
         let names: Vec<_> = entries.filter_map(|entry| Some(entry.ok()?.file_name())).collect();
-        Ok(names.iter().all(|name| REMOVED_LAST.iter().any(|last| name == last)))
+        Ok(names
+            .iter()
+            .all(|name| name == TRACKING_FOLDER || REMOVED_LAST.iter().any(|last| name == last)))
     }
 
     /// Removes `cluster.json` and the journal, which an interrupted removal has left behind.
@@ -45,7 +51,8 @@ impl Context {
     }
 
     /// Removes `.disco/`. The lock file and the files that name the cluster are removed last, so
-    /// that an interrupted removal can be repeated.
+    /// that an interrupted removal can be repeated. If the folder has the record of a local run,
+    /// that record stays, together with the `.gitignore` that hides it from git.
     pub fn remove_disco(&self, lock: Lock) -> Result<(), Failure> {
         let folder = self.disco();
         let removal_failure = |path: &Path, e: &dyn std::error::Error| {
@@ -55,6 +62,11 @@ impl Context {
             .map_err(|e| removal_failure(&folder, &e))?
             .filter_map(|e| Some(e.ok()?.path()))
             .collect();
+        let has_local_run = folder.join(TRACKING_FOLDER).exists();
+        if has_local_run {
+            paths.retain(|path| !path.ends_with(TRACKING_FOLDER) && !path.ends_with(GITIGNORE));
+        }
+
         // In `.disco/`, only `cluster.json` and the provider's file, such as `aws.json`, have the
         // extension `.json`.
         let is_provider_file =
@@ -77,7 +89,9 @@ impl Context {
             };
             removed.map_err(|e| removal_failure(&path, &e))?;
         }
-        fs::remove_dir(&folder).map_err(|e| removal_failure(&folder, &e))?;
+        if !has_local_run {
+            fs::remove_dir(&folder).map_err(|e| removal_failure(&folder, &e))?;
+        }
         drop(lock);
         Ok(())
     }
@@ -86,16 +100,40 @@ impl Context {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::GlobalFlags;
+    use crate::{
+        args::GlobalFlags,
+        folder::local_run::{self, LocalRun},
+    };
+
+    fn context(folder: &Path) -> Context {
+        Context::new(&GlobalFlags { dir: Some(folder.to_owned()), ..GlobalFlags::default() })
+            .unwrap()
+    }
+
+    #[test]
+    fn the_record_of_a_local_run_outlives_the_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = dir.path().join("data/app.db");
+        fs::create_dir(dir.path().join("data")).unwrap();
+        fs::write(&database, "real").unwrap();
+        local_run::begin(dir.path(), &["./data".into()]).unwrap();
+        fs::write(&database, "test data").unwrap();
+
+        let context = context(dir.path());
+        let lock = context.lock().unwrap();
+        assert!(context.is_half_removed().unwrap());
+        fs::write(context.file("admin.key"), "").unwrap();
+        context.remove_disco(lock).unwrap();
+
+        assert!(!context.file("admin.key").exists() && context.file(GITIGNORE).exists());
+        let copies = LocalRun::open(dir.path()).unwrap().expect("the record exists").copies();
+        assert_eq!(fs::read_to_string(copies[0].1.join("app.db")).unwrap(), "real");
+    }
 
     #[test]
     fn an_interrupted_removal_is_continued_only_if_the_folder_has_no_other_files() {
         let dir = tempfile::tempdir().unwrap();
-        let context = Context::new(&GlobalFlags {
-            dir: Some(dir.path().to_owned()),
-            ..GlobalFlags::default()
-        })
-        .unwrap();
+        let context = context(dir.path());
         let lock = context.lock().unwrap();
         for name in [JOURNAL, CLUSTER, "aws.json", "admin.crt"] {
             fs::write(context.file(name), "").unwrap();

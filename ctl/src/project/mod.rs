@@ -549,8 +549,8 @@ impl Project {
         self.context.remember(status, &managers.ids, &addresses)
     }
 
-    /// Removes all of `.disco/` if the folder has neither a cluster nor a local instance, so that a
-    /// failed first bootstrap leaves no files. Best effort.
+    /// Removes `.disco/` if the folder has neither a cluster nor a local instance, so that a failed
+    /// first bootstrap leaves no files. Best effort.
     pub fn leave_no_trace(self) {
         if self.settled.is_none() && !self.context.file("instances").exists() {
             let _ = self.context.remove_disco(self.lock);
