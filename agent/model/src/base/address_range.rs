@@ -16,7 +16,7 @@ const SHARED: &str = "100.64.0.0/10";
 const CONTAINERS_6: AddressRange =
     AddressRange { first: Ipv6Addr::new(0xfdd1, 0x5c0d, 0x15c0, 0, 0, 0, 0, 0).octets(), bits: 48 };
 
-/// The callers that may reach a port without `public`.
+/// Returns the ranges of the clients that may reach a port which is not `public`.
 pub fn private_callers() -> impl Iterator<Item = AddressRange> {
     PRIVATE.split(' ').chain([SHARED]).filter_map(AddressRange::parse)
 }
@@ -74,6 +74,8 @@ impl AddressRange {
                 || is_everybody())
     }
 
+    /// Returns the range around `address` whose prefix has `bits` bits, counted in the address's
+    /// own family: 24 gives an IPv4 `/24`.
     pub fn of(address: IpAddr, bits: u8) -> AddressRange {
         let bits = bits.saturating_add(if address.is_ipv4() { MAPPED_BITS } else { 0 }).min(128);
         AddressRange { first: prefix(address, bits), bits }

@@ -37,8 +37,8 @@ pub fn encode<T: minicbor::Encode<()>>(value: &T) -> Vec<u8> {
     bytes
 }
 
-/// Counts or hashes bytes instead of storing them. One type does both, because each writer adds a
-/// copy of all encoders to the program.
+/// Counts or hashes bytes instead of storing them. One type does both, because the compiler
+/// generates a copy of all encoders for each type of writer, which makes the binary larger.
 struct Tally {
     bytes: usize,
     hash: Option<u64>,

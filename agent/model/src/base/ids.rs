@@ -59,8 +59,9 @@ impl fmt::Display for BadId {
 }
 impl core::error::Error for BadId {}
 
-/// A seat in the Raft group. A node that is promoted again gets a new seat, because it deleted the
-/// record of its votes when it left the old seat. Seat numbers are never reused, and are never 0.
+/// The id of one membership in the Raft group, also called a *seat*. A node that is demoted and
+/// promoted again gets a new id, because it deleted the record of its votes when it left the group.
+/// The ids are never reused, and are never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct MemberId(#[n(0)] pub u64);

@@ -37,6 +37,7 @@ impl ProjectName {
         ProjectName(split(full_name).0.into())
     }
 
+    /// Whether the service, volume or network with this full name belongs to this project.
     pub fn owns(&self, full_name: &str) -> bool {
         split(full_name).0 == self.0
     }
@@ -50,7 +51,8 @@ impl ProjectName {
         &self.0
     }
 
-    /// Returns a hash of the name, by which a node can recognize a project that it knows already.
+    /// Returns a hash of the name. Nodes get the hashes of all projects, so that they can delete
+    /// the build caches of removed projects.
     pub fn fingerprint(&self) -> u64 {
         crate::base::codec::fingerprint(self.0.as_bytes())
     }
@@ -91,8 +93,9 @@ impl ProjectName {
         }
     }
 
-    /// The name of an image in the cluster. `written` is the name in cluster.js: see
-    /// `image::owner`.
+    /// Returns the name under which the cluster stores the image that cluster.js calls `written`.
+    /// An image from the project's folder gets the project's name as a prefix, like
+    /// `blog/./app.tar`, except in the first project. Other names stay unchanged.
     pub fn image_name(&self, written: &str) -> String {
         if written.starts_with("./") && !self.is_first() {
             format!("{}/{written}", self.0)

@@ -11,7 +11,8 @@ use minicbor::{Decode, Encode};
 pub const BACKUP_KEY: &str = "disco backup";
 
 /// The name of the secret with the script of a `ScriptProvider` and the cloud's token; it belongs
-/// to the first project. The token can terminate every machine, so this name has a space too.
+/// to the first project. The token can terminate every machine. So the name contains a space, which
+/// keeps scripts from referring to it.
 pub const PROVIDER: &str = "disco provider";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]

@@ -22,7 +22,8 @@ pub fn is_text(reference: &str) -> bool {
     reference.contains(SEPARATOR)
 }
 
-/// The reference for a text with these parts.
+/// Joins literal texts and secrets into a template in its stored form, in which each secret's name
+/// stands between two NUL characters.
 pub fn join<'a>(parts: impl IntoIterator<Item = Part<'a>>) -> String {
     let written = |part| match part {
         Part::Text(text) => String::from(text),
