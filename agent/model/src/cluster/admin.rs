@@ -60,7 +60,8 @@ pub struct AdminRecord {
 }
 
 impl AdminRecord {
-    /// Whether this administrator may be able to issue certificates.
+    /// Whether this administrator has full control, which includes issuing certificates. A
+    /// certificate without a recorded scope counts, because it can gain full control.
     pub fn may_administer(&self) -> bool {
         matches!(self.scope, None | Some(AdminScope::Admin))
     }

@@ -11,7 +11,7 @@ use minicbor::{Decode, Encode};
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum NodeCondition {
-    /// See `limits::DISK_FULL_PERCENT`.
+    /// The disk is almost out of bytes or inodes (`limits::DISK_FULL_PERCENT`).
     #[n(0)]
     DiskFull {
         #[n(0)]
@@ -51,10 +51,12 @@ pub enum NodeCondition {
     /// The node has just deleted this many bytes of unused images, layers and build caches.
     #[n(6)]
     SpaceFreed(#[n(0)] u64),
-    /// The machine keeps containers from the network. The text has the command that fixes this.
+    /// Something on the machine blocks the network traffic of containers. The text has the command
+    /// that fixes this.
     #[n(7)]
     NetworkBlocked(#[n(0)] String),
-    /// See `SharedFolder`.
+    /// `other`, a container outside of the cluster, seems to run the same service, and writes to
+    /// the service's bind mount `path` too. See `SharedFolder`.
     #[n(20)]
     SecondWriter {
         #[n(0)]
@@ -64,7 +66,8 @@ pub enum NodeCondition {
         #[n(2)]
         other: String,
     },
-    /// See `MovedStack` (kind 11).
+    /// The machine's Docker still runs this stack, although the stack was moved to Disco. See
+    /// `MovedStack` (kind 11).
     #[n(21)]
     DockerRunsStack(#[n(0)] String),
     /// The node needs this other node, and cannot connect to it.
@@ -76,8 +79,8 @@ pub enum NodeCondition {
     /// This manager's calls to the provider keep failing, with this error.
     #[n(49)]
     ProviderUnreachable(#[n(0)] String),
-    /// See `limits::DISK_SLOW_MS_MAX`. The number is the duration of the last write, in
-    /// milliseconds.
+    /// Writes to the node's disk have been slow for `limits::DISK_SLOW_MS_MAX`. The number is the
+    /// duration of the last write, in milliseconds.
     #[n(47)]
     DiskStaysSlow(#[n(0)] u64),
 }
@@ -121,7 +124,7 @@ pub enum DiskCleanupStep {
     /// Only an event: see [`NodeCondition::SpaceFreed`].
     #[n(0)]
     Freed(#[n(0)] u64),
-    /// Forgets the oldest version that has images of its own.
+    /// Deletes the oldest stored version of a project that has an image which nothing else needs.
     #[n(1)]
     Version,
     /// Deletes the oldest backups of a volume that the node keeps.

@@ -23,6 +23,7 @@ pub struct HostRecord {
 }
 
 impl HostRecord {
+    /// Records that the machine has no files at `path`, after a user has abandoned them.
     pub fn forget(&mut self, path: &str) {
         self.paths.insert(path.into(), PathContent::default());
         self.written.remove(path);
@@ -53,17 +54,19 @@ pub struct FolderSize {
     pub digest: u64,
 }
 
-/// One node's copy of a read-only folder, as of the last new verdict on whether it matches its
-/// original.
+/// One node's copy of a folder that services mount read-only. If several nodes have the folder, the
+/// leader guesses which copy is the original, and tasks avoid the copies that do not match it. The
+/// record is not updated after every measurement, so its size may be outdated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct FolderCopy {
-    /// `None`: the folder has not been listed since it was accepted.
+    /// `None`: the copy has not been measured yet, or not since `disco volume accept`.
     #[n(0)]
     pub size: Option<FolderSize>,
     /// The size of the original, if this copy has yet to match it.
     #[n(1)]
     pub needed: Option<FolderSize>,
-    /// The folder was mounted when tasks were last seen with it.
+    /// Whether tasks mounted this copy when the folder was last in use on any node. Users edit the
+    /// folder where its tasks run, so this helps to find the original.
     #[n(2)]
     pub was_used: bool,
 }

@@ -23,7 +23,9 @@ impl NodeMemory {
         available.saturating_add(swap_free) < reserve(total) * 3 / 2
     }
 
-    /// Whether two measurements differ no more than those of an idle machine do.
+    /// Whether two measurements are so similar that the newer one is not worth reporting: the
+    /// runner's reports are equal, both or neither are full, and the available memory differs by
+    /// less than half of the reserve.
     pub fn is_like(&self, other: &NodeMemory) -> bool {
         let change = self.machine.available.abs_diff(other.machine.available);
         self.runner == other.runner

@@ -114,7 +114,8 @@ impl Permissions {
             .collect()
     }
 
-    /// Returns the permissions that both sets have. `None` stands for no limit.
+    /// Returns the permissions that both sets have. `None` stands for all permissions, so the
+    /// result is `None` only if both arguments are.
     pub fn intersection(
         one: Option<Permissions>,
         other: Option<Permissions>,

@@ -143,7 +143,8 @@ impl InstalledPrograms {
         }
     }
 
-    /// Whether this program may still be started.
+    /// Whether the node may still have to start this program: it is the installed or the chosen
+    /// one, the one on trial, or the one to which a rollback returns.
     pub fn needs(&self, program: &str) -> bool {
         let trial = self.trial.as_ref().map(|trial| &trial.program);
         [Some(&self.installed), self.chosen.as_ref(), self.before.as_ref(), trial]

@@ -16,6 +16,7 @@ pub struct LogPosition {
     pub index: u64,
 }
 
+/// What one member of the Raft group reports about its copy of the replicated state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct StateFacts {
     /// Changes whenever the member starts, and whenever its data is replaced.
