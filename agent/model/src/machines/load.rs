@@ -69,8 +69,8 @@ pub enum LoadChange {
         #[n(2)]
         reason: String,
     },
-    /// Sets the wanted number of nodes, unless that number is no longer `from`. This change makes
-    /// no machine surplus.
+    /// Sets the wanted number of nodes, unless that number is no longer `from`. This change alone
+    /// causes no machine to be terminated.
     #[n(1)]
     Nodes {
         #[n(0)]

@@ -7,7 +7,8 @@ pub const LABEL: &str = "disco.image";
 pub const OWN: &str = "own";
 pub const VOLUNTEER: &str = "volunteer";
 
-/// The token of the image for volunteers, which the first node must know.
+/// The name of the file with the join token for volunteers' nodes. The first node reads it, so that
+/// the cluster admits those nodes.
 pub const VOLUNTEER_TOKEN: &str = "volunteer-token";
 /// The folder with the project. Each archive in it is named by its position in
 /// `CarriedProject::archives`.
