@@ -62,8 +62,8 @@ pub struct CertificateRecord {
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct IssuedCertificate {
-    /// The URL of the authority. For a certificate from a secret, the result of `State::secret_version_id`
-    /// instead.
+    /// The URL of the authority. For a certificate from a secret, the result of
+    /// `State::secret_version_id` instead.
     #[n(0)]
     pub authority: String,
     /// The certificate and those of its issuers, as PEM.

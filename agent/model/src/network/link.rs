@@ -64,7 +64,7 @@ pub struct LinkTable {
     #[n(12)]
     #[cbor(default)]
     pub sleepable_tasks: BTreeMap<TaskNumber, SleepableTask>,
-    /// The `at` of all public ports.
+    /// The IP addresses to which public ports are bound (`PortSpec::at`).
     #[n(10)]
     #[cbor(default)]
     pub port_addresses: Vec<String>,
@@ -88,8 +88,8 @@ pub struct LinkTable {
     #[n(18)]
     #[cbor(default)]
     pub closed_ports: BTreeMap<TaskNumber, Vec<u16>>,
-    /// The hosts of the other nodes that may call ports which are not public. Nodes that count as
-    /// private callers anyway are left out.
+    /// The hosts of the other nodes that may call ports which are not public. Nodes with a private
+    /// address are left out, because such addresses are admitted anyway.
     #[n(19)]
     #[cbor(default)]
     pub node_hosts: Vec<String>,
@@ -128,6 +128,8 @@ impl LinkTable {
         self.published.iter().chain(&self.published_extra)
     }
 
+    /// Adds a public port that this node must open. A UDP port, or a port at a single address, goes
+    /// into `published_extra`, because an old `discod links` would open it in the wrong way.
     pub fn publish(&mut self, port: PublishedPort) {
         if port.udp || port.at.is_some() {
             self.published_extra.push(port)

@@ -38,6 +38,7 @@ pub struct PortInUse {
 }
 
 impl PublishedPort {
+    /// Returns the public port that `port` of `service` declares, or `None` if it is not published.
     pub fn of(service: &str, port: &PortSpec) -> Option<PublishedPort> {
         Some(PublishedPort {
             public: port.public?,

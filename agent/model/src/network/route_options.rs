@@ -50,7 +50,8 @@ pub struct RouteOptions {
 }
 
 impl RouteOptions {
-    /// Whether ignoring these options would let in a visitor, or a header, that must stay out.
+    /// Whether these options restrict who gets in, or replace headers that a visitor could forge.
+    /// Such a route must not be served by an old ingress process that would ignore the options.
     pub fn protects(&self) -> bool {
         !self.allow.is_empty()
             || !self.deny.is_empty()

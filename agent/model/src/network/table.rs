@@ -2,8 +2,8 @@
 //! about them.
 //!
 //! All addresses lie in one /16, the *range*. Its first 1,024 addresses are for nodes, and its last
-//! 1,024 for the connection between a switch and its machine. Services get the rest in *blocks*
-//! of 16. The address of one task is its *seat*.
+//! 1,024 for the connection between a switch and its machine. Services get the rest in *blocks* of
+//! 16, and each task has an address in a block of its service.
 
 use crate::base::ids::{NodeId, TaskNumber};
 pub use crate::base::ipv4_address::Ipv4Address;
@@ -171,8 +171,9 @@ pub struct NetworkPeer {
 /// A service in the network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct NetworkService {
-    /// Every address in these blocks leads to the service, unless it is the address of a direct
-    /// seat. So an address that a caller remembers stays valid when its task is replaced.
+    /// Every address in these blocks leads to the service, unless it leads directly to one task
+    /// (`TaskAddress::is_direct`). So an address that a caller remembers stays valid when its task
+    /// is replaced.
     #[n(0)]
     pub blocks: Vec<Ipv4Address>,
     #[n(1)]
@@ -237,8 +238,8 @@ pub struct TaskAddress {
     pub node: NodeId,
     #[n(2)]
     pub address: Ipv4Address,
-    /// New connections to the address go to this task. False if the task is not routed, or if it is
-    /// lost or leaving and other tasks take over.
+    /// New connections to the address go to this task. False if the task is not routed, if it may
+    /// sleep, or if it is lost or leaving and other tasks take over.
     #[n(3)]
     pub is_direct: bool,
     /// Whether `tasks.NAME` lists the task.

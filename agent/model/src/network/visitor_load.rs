@@ -36,7 +36,7 @@ impl VisitorLimit {
     }
 }
 
-/// Why a node has lost visitors within the last minute.
+/// Why a node has refused or dropped clients within the last minute.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum VisitorProblem {
     #[n(0)]
