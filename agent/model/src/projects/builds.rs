@@ -130,8 +130,9 @@ pub struct PlannedBuilds {
     pub runs_builder: bool,
 }
 
-/// Returns the memory and the swap that a build without a limit gets at its start. `share` is the
-/// node's setting `memory`; with that setting, nothing swaps.
+/// Returns the bytes of memory and of swap for a build that has no memory limit: what is free on
+/// the machine when the build starts. If the node's setting `memory` (`share`) is set, it caps the
+/// memory, and the build gets no swap.
 pub fn free_memory(machine: MachineMemory, share: Option<u64>) -> (u64, u64) {
     let memory = machine.usable_bytes().max(BUILDER_BYTES);
     share.map_or((memory, machine.swap_free), |share| (memory.min(share), 0))
@@ -149,7 +150,8 @@ pub fn secret_path(number: usize) -> String {
     format!("/secrets/{number}")
 }
 
-/// Encodes a file in the form in which `disco-build` reads it before the sources.
+/// Encodes a small file for the input stream of `disco-build`, in which such files precede the
+/// sources: a line with the name and the length, followed by the content.
 pub fn given_file(name: &str, content: &[u8]) -> Vec<u8> {
     [format!("{name} {}\n", content.len()).as_bytes(), content].concat()
 }

@@ -87,8 +87,8 @@ pub enum ProjectChange {
         #[n(1)]
         permissions: Permissions,
     },
-    /// `ReturnTo` after a plan with this `ApplyPlan::base`. The leader fills in the permissions of a
-    /// deploy certificate.
+    /// Like `ReturnTo`, but refused if the project has changed since the plan with this
+    /// `ApplyPlan::base` was made. The leader fills in the permissions of a deploy certificate.
     #[n(15)]
     PlannedReturn {
         #[n(0)]
@@ -104,7 +104,8 @@ pub enum ProjectChange {
     /// New records by the names of their hooks. `None` removes a hook's record.
     #[n(17)]
     Hooks(#[n(0)] BTreeMap<String, Option<HookRecord>>),
-    /// This change and the next two follow the order of `after` among the services.
+    /// `ServicesStop`, `ServicesStart` and `ServicesRemove` respect the dependencies (`after`)
+    /// among the named services.
     #[n(260)]
     ServicesStop(#[n(0)] Vec<String>),
     #[n(261)]
@@ -140,7 +141,8 @@ pub enum ProjectChange {
     /// Brings the previews of all projects in line with their options and the time.
     #[n(31)]
     PreviewsDue,
-    /// These services need no longer listen on the ports on which earlier tasks did.
+    /// `disco service accept`: the tasks of these services no longer have to listen on the ports on
+    /// which earlier tasks listened.
     #[n(40)]
     ServicesAccept(#[n(0)] Vec<String>),
     /// `disco pull` has found these digests for these tags.

@@ -94,7 +94,8 @@ impl Claim {
         }
     }
 
-    /// Whether a user who writes `typed` means this claim.
+    /// Whether `typed`, a name that a user has given to `--share`, refers to this claim. A volume
+    /// may be named without its project.
     pub fn is_called(&self, typed: &str) -> bool {
         match self {
             Claim::Volume(name) => {

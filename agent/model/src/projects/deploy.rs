@@ -123,7 +123,8 @@ pub struct DeployOrder {
     /// The certificate's private key, as PKCS#8 DER.
     #[n(5)]
     pub key: SecretValue,
-    /// Whether each node sends [`POLL_SIGNAL`].
+    /// Whether all nodes send [`POLL_SIGNAL`] when there is work. If not, the task must ask the
+    /// cluster for requests at regular intervals.
     #[n(6)]
     #[cbor(default)]
     pub is_signalled: bool,

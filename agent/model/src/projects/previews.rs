@@ -70,6 +70,7 @@ pub fn labels(project: &ProjectName, branch: &str) -> [String; 2] {
     [dns_label(branch, max_bytes), with_hash(branch, &format!("{project} {branch}"), max_bytes)]
 }
 
+/// Reduces `text` to lower-case ASCII letters and digits, with one `-` between words.
 fn slug(text: &str) -> String {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
     words.collect::<Vec<_>>().join("-").to_ascii_lowercase()
@@ -115,6 +116,8 @@ impl ServiceSpec {
 }
 
 impl PreviewSite {
+    /// Returns the preview's host name for `service`: `fix-web.example.org` for the branch label
+    /// `fix`, the service `web` and the pattern `*.example.org`.
     pub fn host_of(&self, service: &str) -> String {
         let label = format!("{}-{service}", self.label);
         self.public.replacen('*', &dns_label(&label, DNS_LABEL_BYTES_MAX), 1)

@@ -65,7 +65,7 @@ pub struct VersionEffect {
 /// The earlier state of services, by their full names.
 pub type PriorServices = BTreeMap<String, PriorService>;
 
-/// What an undo must know about a service, beyond what the earlier version declares.
+/// What an automatic rollback must know about a service, beyond what the earlier version declares.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PriorService {
     /// The `ServiceRecord::version` to roll back to.
@@ -81,17 +81,20 @@ pub struct PriorService {
 }
 
 impl ServiceSpec {
-    /// Whether the service is rolled back if a new task fails. By default, it is rolled back if it
-    /// has a health check, a public name or a migration, which show a failure.
+    /// Whether the service is rolled back if a new task fails. Unless the user has set `rollback`,
+    /// it is rolled back only if it has a health check, a public name or a migration, because each
+    /// of these can reveal a failure.
     pub fn rolls_back_on_failure(&self) -> bool {
         let by_default =
             self.update.rollback || self.public.is_some() || self.migration_command.is_some();
         !self.refuses_rollback() && by_default
     }
 
-    /// Whether a failing new task rolls back the apply or the secret change that it came with. A
-    /// container of Compose often exits a few times until its database is ready, so that alone does
-    /// not count as a failure.
+    /// Whether a failing new task rolls back the apply or the secret change that caused its update.
+    /// It does unless the user has written `rollback: false`.
+    ///
+    /// A Compose service must also satisfy `rolls_back_on_failure`. Its container often exits a few
+    /// times until its database is ready, so an exit alone does not show a failure.
     pub fn failure_reverts_apply(&self) -> bool {
         self.rolls_back_on_failure() || !(self.refuses_rollback() || self.is_from_compose())
     }
@@ -127,8 +130,9 @@ impl ServiceSpec {
         )
     }
 
-    /// Returns a writable `./folder` whose content differs between this spec and `other`. The tasks
-    /// of both specs share the folder's volume.
+    /// Returns the path of an uploaded folder that is stored in a volume, and whose uploaded
+    /// content differs between this spec and `other`. The tasks of both specs share that volume, so
+    /// the old tasks see the new files as soon as they are copied in.
     pub fn edited_folder(&self, other: &ServiceSpec) -> Option<&str> {
         let is_edited = |folder: &&LocalFiles| {
             other.written_folders().any(|other_folder| {

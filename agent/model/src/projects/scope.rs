@@ -191,6 +191,7 @@ impl VersionScope {
         text
     }
 
+    /// Returns the pull policy for `image`. A policy for all images overrides the image's own.
     pub fn pull_policy(&self, image: &str) -> Option<PullPolicy> {
         self.pull_policies.get(ALL_IMAGES).or(self.pull_policies.get(image)).copied()
     }

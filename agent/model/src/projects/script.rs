@@ -183,18 +183,20 @@ pub struct ScriptRecord {
     /// See [`Declaration::generated_secrets`].
     #[n(17)]
     pub generated_secrets: Option<GeneratedSecrets>,
-    /// The services that the rollback to `version` concerns; after an undo, the services that the
-    /// undo has left out. `None`: all services (kind 10).
+    /// The services that the rollback to `version` concerns. Once an automatic rollback has taken
+    /// effect, only the services that it has skipped remain, for a user to roll back. `None`: all
+    /// services (kind 10).
     #[n(20)]
     pub rollback_scope: Option<PriorServices>,
     /// Set once this project's backups go to the cluster's bucket or folder by default (kind 10).
     #[n(21)]
     pub uses_default_storage: Option<bool>,
-    /// Whether an administrator has named the place in `backups`. `None`: before kind 10.
+    /// Whether an administrator, rather than a deploy certificate, has chosen the bucket or folder
+    /// in `backups`. `None`: before kind 10.
     #[n(22)]
     pub is_storage_from_admin: Option<bool>,
-    /// The digests of tags that no service shows: after `disco pull`, or after the services with
-    /// these tags were removed. Oldest first (kind 10).
+    /// The digests of image tags that cannot be read from any service's spec: after `disco pull`,
+    /// or after the services with these tags were removed. Oldest first (kind 10).
     #[n(24)]
     pub remembered_tags: Option<Vec<(String, Digest)>>,
     /// The progress of the script's hooks (kind 11).
@@ -211,7 +213,8 @@ impl ScriptRecord {
         self.versions.iter().find(|s| s.version == self.version)
     }
 
-    /// The permissions with which the script of `version` runs.
+    /// Returns the permissions with which the current version's script runs: those that both the
+    /// client who applied it and the client who rolled back to it have. `None` means no limit.
     pub fn permissions(&self) -> Option<Permissions> {
         Permissions::intersection(self.current()?.permissions, self.rollback_permissions)
     }
@@ -548,8 +551,9 @@ pub struct ScriptCall {
     pub name: String,
     /// A user waits for the result, and gets `ScriptReport::output`.
     pub is_awaited: bool,
-    /// The modules were applied before kind 11. They keep declaring what they declared then, even
-    /// `[object Object]` for a secret.
+    /// The modules were applied before kind 11, when an invalid value in a declaration was silently
+    /// converted, such as a secret to the text `[object Object]`. They keep that behaviour, so that
+    /// they still declare the same.
     pub converts_values: bool,
     pub images: KnownImages,
     /// For `Configure`: the evaluation that the call must report as declared, whatever the script

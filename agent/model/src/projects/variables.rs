@@ -31,7 +31,8 @@ pub struct VariableUse {
     /// The variable stands between the single quotes of a shell.
     #[n(2)]
     pub is_quoted: bool,
-    /// A folder's value has replaced what `disco secret set` had set up to this time.
+    /// A value from `disco secret set` overrides the variable only if it was set after this time.
+    /// An apply has replaced the earlier ones.
     #[n(3)]
     pub replaced_ms: u64,
     /// The secret of the first project from which `cluster.deploy` has the value. The leader sets

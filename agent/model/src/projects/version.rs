@@ -44,7 +44,7 @@ pub struct VersionDraft {
     pub commit_subject: Option<String>,
     /// The key of the client's certificate.
     pub sender: Option<PublicKey>,
-    /// This field and the next come from the version's `ApplyPlan`.
+    /// `base` and `evaluation` are copied from the version's `ApplyPlan`.
     pub base: Option<u64>,
     pub evaluation: Option<Box<SealedEvaluation>>,
 }
