@@ -99,8 +99,8 @@ worded! {
 }
 
 impl Reason {
-    /// Whether this reason does not go away through the cluster's own work. If such a reason lasts,
-    /// the service is blocked.
+    /// Whether the cluster cannot remove this cause by itself, such as a missing secret. If such a
+    /// cause lasts, the service counts as blocked rather than progressing.
     pub fn is_obstacle(self) -> bool {
         use Reason::*;
         matches!(

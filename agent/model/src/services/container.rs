@@ -245,7 +245,8 @@ impl ContainerSpec {
         set.map(|option| option.kind).max().unwrap_or(0)
     }
 
-    /// Clears the options of a Compose service that a release of this kind ignored.
+    /// If the service is from a Compose file, clears the `ADDED_OPTIONS` that came after `kind`. A
+    /// release of that kind accepted these fields of a Compose file, but ignored them.
     pub fn clear_options_added_after(&mut self, kind: u32) {
         if self.is_from_compose() {
             for option in ADDED_OPTIONS.iter().filter(|option| option.kind > kind) {

@@ -53,7 +53,8 @@ pub struct DeploySource {
     /// Set if the project is a preview. No script can declare this (kind 9).
     #[n(12)]
     pub preview: Option<Box<PreviewSite>>,
-    /// The secrets of `env` that a Dockerfile's `ARG` gets. The task's order adds the texts (kind 10).
+    /// The names of the variables in `env` that a Dockerfile's `ARG` may get. Only secrets must be
+    /// listed, because the task's order adds all variables with plain values (kind 10).
     #[n(30)]
     pub build_args: Option<Vec<String>>,
     /// See `VersionScope::shared` (kind 10).
@@ -76,7 +77,8 @@ pub struct PreviewOptions {
     pub keep_ms: u64,
     #[n(4)]
     pub sleep_ms: u64,
-    /// This field and the next name secrets of the first project, so no branch can read the values.
+    /// `password` and `certificate` name secrets of the first project, so no branch can read the
+    /// values.
     #[n(5)]
     pub password: Option<String>,
     #[n(6)]
@@ -216,7 +218,7 @@ pub struct DeployRecord {
 
 impl DeployRecord {
     /// Returns the commit that should be deployed: the pinned commit, or else the head of the
-    /// branch.
+    /// branch. Returns `None` while a rollback has pinned a version.
     pub fn desired_commit(&self) -> Option<&String> {
         match &self.pin {
             Some(PinnedCommit::Commit(commit)) => Some(commit),
@@ -225,7 +227,8 @@ impl DeployRecord {
         }
     }
 
-    /// Returns the commit that an idle task should deploy next.
+    /// Returns the commit that an idle task should deploy next. Returns `None` if the desired
+    /// commit needs no further attempt, if a poll must come first, or if the last poll has failed.
     pub fn next(&self) -> Option<&String> {
         self.desired_commit().filter(|commit| {
             Some(*commit) != self.settled_commit.as_ref()
@@ -234,7 +237,8 @@ impl DeployRecord {
         })
     }
 
-    /// Whether a task would do more than wait for the next commit.
+    /// Whether the deploy task has something to do now: a poll that is due or has failed, an
+    /// unfinished attempt, or a commit to deploy.
     pub fn has_work(&self) -> bool {
         self.awaits_poll
             || self.git_error.is_some()
@@ -242,7 +246,11 @@ impl DeployRecord {
             || self.next().is_some()
     }
 
-    /// Like `start_over`, but a version that a user has applied stays until another commit arrives.
+    /// Asks for a poll and a new attempt, even at the same commit, for example because the options
+    /// of `cluster.deploy` have changed.
+    ///
+    /// If a user has applied a version by hand and no attempt is unfinished, this only asks for the
+    /// poll. The user's version then stays until another commit arrives.
     pub fn reconsider(&mut self) {
         self.awaits_poll = true;
         if !self.has_manual_apply || self.current_attempt.is_some() {

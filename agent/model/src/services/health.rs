@@ -162,7 +162,8 @@ impl HealthSpec {
 /// How long a new task is watched for its first response. After an exit, the watch is twice as
 /// long. Both times are well below the 60 s for which the ingress holds requests during an update.
 const RESPONSE_WATCH_MS: u64 = 15_000;
-/// After an exit, the next attempt is watched until it has lived this much longer than the last one.
+/// After an exit, the next attempt is watched until it has lived this much longer than the last
+/// one.
 const OUTLIVE_MS: u64 = 1_000;
 
 /// Tells the runner to watch a new task without a health check until its first response. The watch

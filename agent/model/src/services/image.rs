@@ -83,7 +83,8 @@ pub enum ImageFetchEvent {
     Failed(#[n(0)] String),
 }
 
-/// Whether the last part of an image's name, without the tag, is that of a well-known database.
+/// Whether the last part of an image's name, without the tag, contains the name of a well-known
+/// database, like `postgres`.
 pub fn is_database(name: &str) -> bool {
     const WORDS: [&str; 6] = ["postgres", "postgis", "pgvecto", "mysql", "mariadb", "mongo"];
     let last = name.rsplit('/').next().and_then(|last| last.split(':').next()).unwrap_or_default();

@@ -21,8 +21,8 @@ pub fn service_of_migration_job(job: &str) -> Option<&str> {
     job.strip_suffix(SUFFIX)
 }
 
-/// Whether the task of this service runs nothing until a client brings a program, as `disco run`
-/// does.
+/// Whether the task of this service idles until a client starts a program in it, as `disco run`
+/// does. Migrations and detached runs are one-off tasks too, but run their command by themselves.
 pub fn awaits_program(service: &str) -> bool {
     service_of_one_off(service).is_some()
         && service_of_migration_job(service).is_none()

@@ -64,12 +64,13 @@ pub fn detached_name(service: &str, index: u64) -> String {
     format!("{service}{SINGLE}d{index}")
 }
 
+/// Whether `name` is that of a service that `disco run --detach` has created.
 pub fn is_detached(name: &str) -> bool {
     name.split_once(SINGLE).is_some_and(|(_, run)| run.starts_with('d'))
 }
 
-/// The reverse of `one_off_name`: returns the name of the original service. Returns `None` if `name`
-/// was declared in cluster.js.
+/// The reverse of `one_off_name`: returns the name of the original service. Returns `None` if
+/// `name` was declared in cluster.js.
 pub fn service_of_one_off(name: &str) -> Option<&str> {
     name.split_once(SINGLE).map(|(service, _)| service)
 }
@@ -94,8 +95,8 @@ pub struct ServiceSpec {
     /// Number of the signal that asks the process to stop (default SIGTERM, 15).
     #[n(3)]
     pub stop_signal: u32,
-    /// `Some(true)`: SIGTERM is declared, so it overrides the stop signal of the image, as any other
-    /// `stop_signal` does (kind 10).
+    /// `Some(true)`: SIGTERM is declared, so it overrides the stop signal of the image, as any
+    /// other `stop_signal` does (kind 10).
     #[n(50)]
     pub declares_sigterm: Option<bool>,
     /// If the process has not exited this long after the signal, it is killed.
@@ -380,8 +381,9 @@ impl ServiceSpec {
             || self.container.as_ref().is_some_and(|container| container.needs_newer_runner())
     }
 
-    /// Returns the resources that a node must have free for one task. Tasks that sleep take turns,
-    /// so their limits are not reserved.
+    /// Returns the resources that a node must have free for one task. That is `reserve`, or else
+    /// the task's limits. A service with `sleep` reserves nothing by default, because its tasks use
+    /// no resources while they sleep.
     pub fn reserved(&self) -> Reservation {
         self.reserve
             .or(self.sleep_ms.map(|_| Reservation::default()))
@@ -513,9 +515,9 @@ impl ServiceSpec {
     /// the service's image, variables, files, volumes and links, but receives no traffic for the
     /// service and is never restarted. Its first process only waits until it is killed.
     pub fn for_single_task(&self) -> ServiceSpec {
-        // This count is not the number of tasks: `manual_replicas` sets that number to one.
-        // Replace `EveryNode` with two and not with one, because with a count of one,
-        // `stateful_mounts` would bind the service to the node whose folders it writes to.
+        // This count is not the number of tasks: `manual_replicas` sets that number to one. Replace
+        // `EveryNode` or a range with two, not with one. With a count of one, `stateful_mounts`
+        // would treat writable bind mounts as data, and pin the task to a node.
         let replicas = if matches!(self.replicas, Replicas::Count(_)) {
             self.replicas
         } else {
@@ -603,7 +605,8 @@ impl ServiceSpec {
         self.ports.iter().any(|p| p.public.is_some())
     }
 
-    /// The ports to which a route lets only some visitors through.
+    /// Returns the ports behind public routes that admit only some visitors: by password, by
+    /// forward authentication, or by a list of allowed addresses.
     pub fn protected_ports(&self) -> BTreeSet<u16> {
         let first = self.ports.iter().find(|port| !port.udp).map(|port| port.port);
         let routes = self.public.as_ref().map(|public| public.all_routes()).unwrap_or_default();
@@ -630,15 +633,16 @@ impl ServiceSpec {
             .collect()
     }
 
-    /// Whether a public name leads to the service's first TCP port, although the service has no TCP
-    /// port.
+    /// Whether a public name has no port to lead to: its route names no port and so uses the
+    /// service's first TCP port, but the service declares none.
     pub fn lacks_public_port(&self) -> bool {
         let needs_first =
             self.public.iter().flat_map(|public| public.ports()).any(|port| port.is_none());
         needs_first && self.external.is_none() && self.ports.iter().all(|port| port.udp)
     }
 
-    /// Whether the owner of a node could read secrets or data of the service.
+    /// Whether the service has secrets or persistent data, which the owner of its node could read.
+    /// By default, such a service is kept off volunteers' nodes.
     pub fn has_secrets_or_data(&self) -> bool {
         self.secrets().next().is_some() || self.stateful_mounts().next().is_some()
     }
@@ -853,7 +857,8 @@ impl ServiceSpec {
         self.external.is_some() || self.docker.is_some()
     }
 
-    /// See `ContainerOptions::docker_api`.
+    /// Whether the option `docker_api` is set, so that a mount of Docker's socket gets Disco's
+    /// socket instead, even on a node with Docker.
     pub fn chooses_docker_api(&self) -> bool {
         self.container_options().is_some_and(|around| around.docker_api.is_some())
     }

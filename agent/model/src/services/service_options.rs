@@ -46,7 +46,7 @@ pub struct PortSpec {
     /// loopback address.
     #[n(3)]
     pub at: Option<String>,
-    /// Kind 9.
+    /// Further limits who reaches the port (kind 9).
     #[n(4)]
     pub scope: Option<PortScope>,
 }
@@ -222,7 +222,8 @@ pub struct Placement {
     /// The name of a node, or the host name of its machine.
     #[n(0)]
     pub node: Option<String>,
-    /// The names of the ties that every node satisfies (see `volumes::ties`).
+    /// The paths and words, like `network`, that the user declares to be available on every node.
+    /// They then do not restrict where the service runs (see `volumes::ties`).
     #[n(1)]
     pub on_each_node: Vec<String>,
     #[n(2)]

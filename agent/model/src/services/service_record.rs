@@ -81,8 +81,9 @@ pub struct ServiceRecord {
     /// rollback to this version.
     #[n(15)]
     pub failed_migration: Option<TaskNumber>,
-    /// The fingerprints of the specs that have needed a migration since the last migration
-    /// succeeded.
+    /// The fingerprints of the specs that were still waiting for their migration when they were
+    /// replaced. A rollback to such a spec must migrate first. A successful migration clears the
+    /// list.
     #[n(16)]
     pub unmigrated: Option<Vec<u64>>,
     /// Set from `disco stop` until the service runs again (kind 8).
@@ -185,7 +186,8 @@ impl ServiceRecord {
         self.stop_first_version == Some(self.version) && self.rollout != Rollout::Done
     }
 
-    /// Whether the service has yet to repeat its migration or complete its restart after a failover.
+    /// Whether the service has yet to repeat its migration or complete its restart after a
+    /// failover.
     pub fn is_catching_up(&self) -> bool {
         self.rerun.is_some() || self.failover_restart.is_some()
     }
@@ -199,7 +201,8 @@ impl ServiceRecord {
         self.specs.get(&self.version).expect("the newest version's spec is always kept")
     }
 
-    /// Whether a new task may have this version.
+    /// Whether a new task may have this version: its spec is still stored, and it is not older than
+    /// the version with which the service last resumed after `disco stop`.
     pub fn may_start(&self, version: u64) -> bool {
         self.specs.contains_key(&version) && Some(version) >= self.resumed_version
     }

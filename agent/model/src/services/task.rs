@@ -109,11 +109,11 @@ pub struct RemovedTask {
 
 /// Defines when a task is *healthy*. All other code uses these functions.
 ///
-/// There are three definitions for three purposes. They differ for tasks on lost nodes, and for
-/// tasks that are paused or held (not running) because fewer than `min_nodes` nodes are alive. All
-/// three use `does_its_job`, which depends on the task's state. `logic/supervisor/` decides that
-/// state on the task's node. The argument `node` is the state of the task's node, or `None` if the
-/// node was removed.
+/// There are three definitions for three purposes: `is_up`, `is_up_on` and `is_healthy`. They
+/// differ for tasks on lost nodes, and for tasks that are paused or held (not running) because
+/// fewer than `min_nodes` nodes are alive. All three use `does_its_job`, which depends on the
+/// task's state. `logic/supervisor/` decides that state on the task's node. The argument `node` is
+/// the state of the task's node, or `None` if the node was removed.
 impl TaskRecord {
     /// The task runs and is healthy, or it ended as intended.
     fn does_its_job(&self) -> bool {
@@ -226,8 +226,8 @@ pub struct TaskOrder {
     /// the task runs as this user.
     #[n(6)]
     pub user: Option<u32>,
-    /// The identifying number of each volume in `ServiceSpec::stateful_mounts`, in the same order. A volume
-    /// that was removed and created again has a new number, and begins empty.
+    /// The identifying number of each volume in `ServiceSpec::stateful_mounts`, in the same order.
+    /// A volume that was removed and created again has a new number, and begins empty.
     #[n(7)]
     #[cbor(default)]
     pub volumes: Vec<u64>,
@@ -270,8 +270,9 @@ pub struct TaskOrder {
     #[n(30)]
     #[cbor(default)]
     pub filled_volumes: Vec<u64>,
-    /// The numbers of the volumes whose last backup had data. The value says whether that was more
-    /// data than programs delete by themselves.
+    /// The numbers of the volumes whose last backup had data. The value is true if it had more than
+    /// `EMPTY_BYTES_MAX`, so that an empty folder now means lost data. A smaller amount may have
+    /// been only pid files and locks, which a program deletes by itself.
     #[n(31)]
     #[cbor(default)]
     pub had_data: BTreeMap<u64, bool>,
@@ -345,7 +346,9 @@ pub enum AwaitedPorts {
 pub const SHUT_DOWN: &str = "its machine was shut down";
 
 impl TaskOrder {
-    /// Whether data would be lost if the task counted as started before its container is complete.
+    /// Whether files must be copied for the task before it starts, from a predecessor's container
+    /// or from merged volumes. Those files would be lost if an interrupted copy counted as
+    /// finished.
     pub fn inherits_data(&self) -> bool {
         !self.inherits_files_from.is_empty() || !self.merges.is_empty()
     }

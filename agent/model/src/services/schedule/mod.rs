@@ -103,7 +103,8 @@ impl fmt::Display for Schedule {
 }
 
 impl Schedule {
-    /// Whether managers that know only kind 7 would compute other times.
+    /// Whether the schedule needs log commands of kind 8, because older managers would ignore its
+    /// zone's listed clock changes, or refuse its zone's rule.
     pub(crate) fn is_of_kind_8(&self) -> bool {
         self.zone.as_ref().is_some_and(|zone| zone.listed.is_some() || !compat::is_rule(&zone.rule))
     }
