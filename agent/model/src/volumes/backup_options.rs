@@ -21,7 +21,8 @@ use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// The file name of the cluster's own backup, within the cluster's folder in a [`BackupDestination`].
+/// The file name of the cluster's own backup, within the cluster's folder in a
+/// [`BackupDestination`].
 pub const FILE: &str = "cluster.age";
 /// How long a bucket that `disco` has created keeps deleted or replaced objects.
 pub const OLD_VERSIONS_DAYS: u32 = 30;
@@ -232,7 +233,8 @@ impl BackupOptions {
         self.volumes.get(volume.trim_end_matches('/'))
     }
 
-    /// Whether a volume has options that kind 7 would refuse or ignore.
+    /// Whether the options need log commands of kind 8, because they name a bind mount, or ask for
+    /// backups more often than every `COPY_OFTEN_MS`.
     pub(crate) fn has_volumes_of_kind_8(&self) -> bool {
         let is_often = |backup: &VolumeBackupOptions| {
             backup.every_ms.is_some_and(|every| every < crate::base::limits::COPY_OFTEN_MS)

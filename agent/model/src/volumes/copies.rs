@@ -95,8 +95,9 @@ pub struct Repository {
     /// are kept until the data is back, or until a user accepts the loss.
     #[n(22)]
     pub last_before_data_loss: Option<BackupRecord>,
-    /// How far verification has come. Each backup also reads back a share of the repository's
-    /// packs. All shares up to the share of this time have been read, without a gap.
+    /// The progress of reading back the whole repository. Each backup also reads back a share of
+    /// the repository's pack files, which is selected by the time. All shares up to the one for
+    /// this time have been read, without a gap.
     #[n(23)]
     pub read_until_ms: Option<u64>,
     /// `Some(true)`: another volume, which has backups of its own, was renamed to this repository's

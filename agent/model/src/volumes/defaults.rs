@@ -43,9 +43,9 @@ impl BackupOptions {
             has_disk || has_mirror_or_restore || without_failover.contains(volume);
         let failover = if has_own_failover { own } else { inherited };
 
-        // Backups: `NIGHTLY` is the default, so a volume with exactly these options has chosen
-        // none, and inherits. The struct also has the two failover fields, so leave them out when
-        // comparing.
+        // Backups: a volume whose options equal the default, `NIGHTLY`, inherits. That includes a
+        // volume for which the user has written the default, because the two cannot be told apart.
+        // The struct also has the two failover fields, so leave them out when comparing.
         let own_backups =
             VolumeBackupOptions { restore_after_ms: None, mirrors: None, ..own.clone() };
         let mut merged = if own_backups == NIGHTLY { inherited.clone() } else { own_backups };

@@ -55,8 +55,8 @@ pub struct FirstCheckDelay {
 }
 
 impl FirstCheckDelay {
-    /// Computes the delay of a check with the interval `every_ms`. `should_listen`: the image exposes
-    /// a port, and the container has a network of its own.
+    /// Computes the delay of a check with the interval `every_ms`. `should_listen`: the image
+    /// exposes a port, and the container has a network of its own.
     pub fn new(every_ms: u64, should_listen: bool, deadline_ms: u64) -> FirstCheckDelay {
         let min_ms = every_ms.min(FIRST_CHECK_DELAY_MS_MAX);
         // A program that is set to use only its socket must still get ready before the deadline.

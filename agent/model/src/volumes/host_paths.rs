@@ -37,7 +37,8 @@ const OF_EACH_MACHINE: [&str; 14] = [
     "/run/udev",
 ];
 
-/// What a mounted path of a node is used for.
+/// What a mounted path of a node is used for, which decides where its service may run. The
+/// following rules apply to bind mounts in general.
 ///
 /// If the path to mount is missing on the node, it is created as a folder, as in Docker. But if it
 /// seems to be meant as a file, the missing path is an error. It counts as a file if the image has
@@ -53,11 +54,13 @@ const OF_EACH_MACHINE: [&str; 14] = [
 /// and the plan says so. Services with different `place.labels` also stay apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PathKind {
+    /// A path like `/proc` or `/etc/hosts`, which describes the machine itself. Any node will do.
     PerMachine,
-    /// Each machine has this path too, but a task that writes there may leave data.
+    /// A path like `/tmp`: every machine has it, but a task that writes there may leave data.
     Common,
     /// The path leads to a program that runs on the machine.
     Socket,
+    /// Any other path. It may hold data that only some nodes have.
     Data,
 }
 
@@ -93,7 +96,8 @@ impl ServiceSpec {
         })
     }
 
-    /// The bind mounts that may hold data.
+    /// Returns the bind mounts outside of system paths like `/proc`, each with whether it is
+    /// writable.
     pub fn host_paths(&self) -> impl Iterator<Item = (&str, bool)> {
         self.bind_mounts().filter(|(path, _)| !is_system(path))
     }

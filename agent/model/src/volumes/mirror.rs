@@ -48,7 +48,8 @@ pub struct MirrorRecord {
     /// is the mirror's [`MirrorStatus::attachment`].
     #[n(6)]
     pub synced_attachment: Option<u64>,
-    /// The [`MirrorStatus::stamp`] at which the writer may continue without the mirror.
+    /// Allows the writer to continue without the mirror, but only while its status has this
+    /// [`MirrorStatus::stamp`]. Any change of the record withdraws the permission.
     #[n(7)]
     pub released: Option<u64>,
     /// When the mirror fell behind. `None`: the mirror is in sync, or has never been.
@@ -80,7 +81,7 @@ pub struct MirrorComparison {
     pub offset: u64,
     #[n(1)]
     pub differing: u64,
-    /// The bytes where the writer has zeros and the mirror has data. The next field counts the
+    /// The bytes where the writer has zeros and the mirror has data. `mirror_zeros` counts the
     /// reverse.
     #[n(2)]
     pub writer_zeros: u64,
@@ -140,10 +141,11 @@ pub enum MirrorChange {
     /// This node gets the mirror.
     #[n(5)]
     Assign(#[n(0)] NodeId),
-    /// See [`MirrorRecord::is_switching_roles`].
+    /// Begins a planned handover: the services stop, so that the two nodes can change roles.
     #[n(6)]
     Yield,
-    /// The writer's disk has failed.
+    /// The writer's disk has failed, or its file is missing, so the writer may lack acknowledged
+    /// writes (`MirrorRecord::may_lack_writes`).
     #[n(7)]
     Doubt,
     /// This former mirror has deleted its files.
@@ -349,8 +351,11 @@ pub enum MirrorDisk {
 }
 
 impl MirrorStatus {
-    /// Returns the status with its stamp, which is different for each freeze of the writes. `steps`
-    /// must change with each step that the node takes, and with each boot.
+    /// Returns the status with its `stamp` filled in. An order names the stamp of the status that
+    /// the leader saw, so that the node can ignore an outdated order. Each freeze of the writes
+    /// gets a different stamp.
+    ///
+    /// `steps` must change with each step that the node takes, and with each boot.
     pub fn stamped(self, steps: u64) -> MirrorStatus {
         let facts = (steps, self.attachment, self.is_frozen, self.link == MirrorLink::StandAlone);
         MirrorStatus { stamp: codec::fingerprint_of(&facts), ..self }
@@ -361,8 +366,9 @@ impl MirrorStatus {
     }
 
     /// Whether DRBD's record of the blocks that this mirror lacks can be trusted. DRBD counts a
-    /// block as copied before the block is on the disk, so a resync may continue only in the
-    /// attachment that began it.
+    /// block as copied before the block is on the disk, so an unfinished resync may continue only
+    /// if the file has stayed attached to DRBD. The record must also be from the same pair of
+    /// nodes, which `pairing` identifies.
     pub fn knows_missing_blocks(&self, pairing: u64) -> bool {
         self.pairing == pairing && (self.has_usable_data() || self.attachment.is_some())
     }

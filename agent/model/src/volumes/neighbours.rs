@@ -82,6 +82,7 @@ pub struct MovedStack {
 }
 
 impl MovedStack {
+    /// Whether `report` shows that Docker still runs one of the moved services.
     pub fn runs_in(&self, report: &NeighbourReport) -> bool {
         report.running.iter().any(|(project, service)| {
             *project == self.docker_project && self.services.contains(&service.replace('.', "-"))

@@ -4,11 +4,12 @@
 //! compacts to about the same size each time, so a size that the user has accepted once also covers
 //! later compactions.
 //!
-//! The alarm is raised if a backup lacks more than half of at least 64 KiB, nine tenths of at least
-//! 100 files, or everything. A later drop to between half and twice an accepted size is not
-//! reported. Eight sizes are recorded per volume, but an emptied volume (1 KiB or less) is always
-//! reported. The last drop can be accepted even if the volume has grown again, unless it was
-//! restored since.
+//! The alarm is raised if a backup has lost more than half of its bytes (from at least 64 KiB),
+//! more than nine tenths of its files (from at least 100), or all of its bytes.
+//!
+//! A later drop to between half and twice an accepted size is not reported, unless the volume is
+//! then empty (1 KiB or less). Eight accepted sizes are recorded per volume. The last drop can be
+//! accepted even if the volume has grown again, unless it was restored since.
 
 use super::copy_record::BackupRecord;
 use crate::base::limits::ACCEPTED_SIZES_MAX;
@@ -44,7 +45,9 @@ impl BackupSize {
 }
 
 impl Shrinkage {
-    /// Whether the backup has between half and twice an accepted size, and is not empty.
+    /// Whether a drop to this backup's size needs no alarm, because the user has accepted a similar
+    /// size before. The backup must have between half and twice the bytes of that size, and at
+    /// least half of its files. An empty backup never passes.
     pub fn allows(&self, backup: &BackupRecord) -> bool {
         let new = BackupSize::of(backup);
         let is_similar = |size: &BackupSize| {
@@ -54,10 +57,13 @@ impl Shrinkage {
         new.bytes > EMPTY_BYTES_MAX && self.accepted.iter().any(is_similar)
     }
 
+    /// Remembers the size of a backup that has raised the alarm, so that a user can accept it.
     pub fn record_fall(&mut self, backup: &BackupRecord) {
         self.unaccepted = Some(BackupSize::of(backup));
     }
 
+    /// Adds the size from the last alarm to the accepted sizes, and forgets the oldest beyond the
+    /// limit.
     pub fn accept_last_fall(&mut self) {
         self.accepted.extend(self.unaccepted.take());
         self.accepted.drain(..self.accepted.len().saturating_sub(ACCEPTED_SIZES_MAX));

@@ -61,6 +61,8 @@ impl ConstraintKind {
         matches!(self, ConstraintKind::Volume | ConstraintKind::NewFolder | ConstraintKind::Home)
     }
 
+    /// Whether the service depends on its machine itself, through a socket, the host network or
+    /// `host-gateway`, rather than on files or devices.
     pub fn is_to_host(self) -> bool {
         matches!(
             self,
@@ -132,8 +134,8 @@ impl ServiceSpec {
         named.any(|outer| contains(outer, tie))
     }
 
-    /// Whether `place.at_most_one` is in effect. The option needs a lease, which previews and
-    /// drills do not have.
+    /// Whether `place.at_most_one` is in effect. The option works through the container's lease,
+    /// which is removed in previews and in restore drills.
     pub fn is_at_most_one(&self) -> bool {
         self.placement.as_ref().is_some_and(|placement| placement.at_most_one)
             && Lease::for_spec(self).is_some()

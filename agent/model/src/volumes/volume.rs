@@ -54,8 +54,8 @@ pub struct VolumeRecord {
     /// Set once a backup has lacked most of the data of the previous backup (kind 12).
     #[n(8)]
     pub shrinkage: Option<super::shrinkage::Shrinkage>,
-    /// `Some(true)` from the volume's creation until a task has finished its first start on it (kind
-    /// 13). A restored, imported or moved volume is never new.
+    /// `Some(true)` from the volume's creation until a task has finished its first start on it
+    /// (kind 13). A restored, imported or moved volume is never new.
     #[n(9)]
     pub is_new: Option<bool>,
 }
@@ -418,8 +418,9 @@ pub enum VolumeChange {
         #[n(2)]
         replace: bool,
     },
-    /// A user acknowledges that this volume has lost data. See [`Repository::last_before_data_loss`] and
-    /// [`VolumeRecord::dropped`].
+    /// `disco volume accept`. For a volume, the user acknowledges that it has lost data: see
+    /// [`Repository::last_before_data_loss`] and [`VolumeRecord::dropped`]. For a node's path, this
+    /// may instead end the wait for its missing files, or mark all nodes' copies as complete.
     #[n(23)]
     Accept(#[n(0)] String),
     /// Chooses the standby node for this volume and for the volumes that are used together with it.
@@ -453,9 +454,9 @@ pub enum VolumeChange {
         #[n(1)]
         round: u64,
     },
-    /// The leader has run for this many more milliseconds. The records of data that waits for its
-    /// deletion add these times up, because no monotonic clock survives a reboot, and a wall clock
-    /// may be wrong.
+    /// The leader has run for this many more milliseconds. Removed volumes and their backups add
+    /// these times up, to count down to their deletion. No clock can do that alone: a monotonic
+    /// clock does not survive a reboot, and a wall clock may be wrong.
     #[n(27)]
     Waited(#[n(0)] u64),
     /// Moves a repository with all its backups to `node`.
