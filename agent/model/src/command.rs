@@ -71,11 +71,13 @@ pub struct Proposal {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Command {
     // Number 0 is not used: no command creates a cluster, because its first state is its first
-    // snapshot (`State::genesis`). ---- what users ask for
+    // snapshot (`State::genesis`).
+    //
+    // ---- what users ask for
     #[n(1)]
     Scale(#[n(0)] u32),
-    /// Like `Scale`, and names the node that will be removed afterwards, so that the new machine
-    /// can take its zone (kind 13).
+    /// Sets the desired number of nodes, like `Scale`. It also names the node that will be removed
+    /// afterwards, so that the new machine can be launched in that node's zone (kind 13).
     #[n(289)]
     ScaleToReplace {
         #[n(0)]
@@ -215,10 +217,11 @@ pub enum Command {
     /// The error of a failed script run; empty if the run succeeded.
     #[n(33)]
     ScriptError(#[n(0)] String),
-    /// `leader()` completed in this term.
+    /// The script's `leader()` hook has completed in this Raft term.
     #[n(34)]
     ScriptLed(#[n(0)] u64),
-    /// Creates or changes one service, on behalf of a script's hook (fenced) or a user.
+    /// Creates or changes one service, on behalf of a script's hook (fenced, see
+    /// `Proposal::fence`). Users cannot request this command.
     #[n(35)]
     ServiceSet {
         #[n(0)]
@@ -413,8 +416,8 @@ pub enum Command {
         #[n(1)]
         paths: BTreeMap<String, crate::volumes::host_paths::PathContent>,
     },
-    /// A user gives up the files at this path, so that the same batch can remove the node (kind
-    /// 11).
+    /// A user abandons the node's files at this path, so that a later command in the same `Batch`
+    /// can remove the node (kind 11).
     #[n(194)]
     PathAbandon {
         #[n(0)]
@@ -508,7 +511,7 @@ pub enum Command {
         #[n(2)]
         is_last: bool,
     },
-    /// Begins the `update.before` of this service (kind 8).
+    /// Starts this service's migration, the command in its option `update.before` (kind 8).
     #[n(140)]
     ServiceMigrate(#[n(0)] String),
     /// The autoscaler changes the number of tasks or nodes (kind 8).
@@ -522,7 +525,8 @@ pub enum Command {
         #[n(1)]
         docker: Option<Box<DockerObservation>>,
     },
-    /// A node has lost visitors. This command only adds an event (kind 8).
+    /// A node's ingress has refused or dropped clients of public services. This command only adds
+    /// an event (kind 8).
     #[n(136)]
     NodeVisitors {
         #[n(0)]

@@ -67,8 +67,9 @@ impl Event {
     }
 }
 
-/// Whether the first project also gets the events with this name that are about another project. It
-/// gets the events of deploys and previews, because it declares them.
+/// Whether events with this name are also shown to the first project if they are about another
+/// project. That holds for the events of deploys from git and of previews, because the first
+/// project's script declares those with `cluster.deploy`.
 pub fn is_also_for_first(name: &str) -> bool {
     matches!(name.split('.').next(), Some("commit" | "deploy" | "preview"))
 }

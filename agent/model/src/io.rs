@@ -221,7 +221,8 @@ pub enum Input {
         id: u64,
         outcome: Result<(), String>,
     },
-    /// Answer to `Effect::TestReachability`. `obstacle`: why this node cannot connect to the tested node.
+    /// Answer to `Effect::TestReachability`. `obstacle`: why this node cannot connect to the tested
+    /// node.
     ReachabilityTested {
         node: NodeId,
         address: String,
@@ -286,7 +287,7 @@ pub enum Input {
     /// All limits at which this node refuses connections now. Sent after each change.
     NetworkLimits(Vec<NetworkLimit>),
     ShareTrouble(crate::cluster::share::ShareProblem),
-    /// Why `discod ingress` loses visitors now. Sent after each change.
+    /// Why `discod ingress` currently refuses or drops clients. Sent after each change.
     VisitorTroubles(Vec<VisitorProblem>),
     /// The services that fail nearly all their requests at this node. Sent after each change.
     FailingSites(Vec<FailingSite>),
@@ -467,8 +468,8 @@ pub enum Effect {
     BackUpOrRestore(Box<BackupOrder>),
     /// Delete old backups from a repository; answered by `Pruned`.
     Prune(Box<PruneOrder>),
-    /// Move a repository; answered by `Transferred`. It takes turns with `Prune`, and whatever
-    /// stops a `Prune` stops a `Transfer` too.
+    /// Move a repository; answered by `Transferred`. Only one `Transfer` or `Prune` runs at a time,
+    /// and the effects that stop a `Prune` stop a `Transfer` too.
     Transfer(Box<TransferOrder>),
     /// Interrupt `Prune`, which then has no answer.
     StopPruning,
@@ -509,7 +510,8 @@ pub enum Effect {
         to: (NodeId, String),
         order: Box<DiskOrder>,
     },
-    /// Give the node with this id and address an order about a mirror; answered by `MirrorAnswered`.
+    /// Give the node with this id and address an order about a mirror; answered by
+    /// `MirrorAnswered`.
     OrderMirror {
         id: u64,
         to: (NodeId, String),

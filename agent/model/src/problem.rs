@@ -881,6 +881,8 @@ pub const JOIN_AGAIN: &str = "move the data dir aside and keep it, because it ma
                               needs `disco restore`";
 
 impl Problem {
+    /// Returns the problem of a manager that has set its data aside, because its state differed
+    /// from the majority's. `had_writes`: its log had committed entries that the cluster lacks.
     pub fn set_aside(node: String, had_writes: bool) -> Problem {
         let folder = super::cluster::state_comparison::SET_ASIDE.into();
         if had_writes {

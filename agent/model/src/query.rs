@@ -553,7 +553,8 @@ pub struct StatusView {
     /// There is a bucket for backups, and the leader has not stored all pushed images in it.
     pub bucket_lacks_images: bool,
     pub cluster_backup: crate::volumes::backup_options::UploadState,
-    /// The public ports that finishing this upgrade opens for IPv6, like `port 22/tcp of git`.
+    /// The public ports that will also open for IPv6 once the current upgrade is finished, like
+    /// `port 22/tcp of git`.
     pub finishing_opens: Vec<String>,
     pub answered_by: NodeId,
     pub voters: Vec<MemberId>,
