@@ -72,12 +72,30 @@ fn add_volumes(volumes: &Map<String, Value>, backups: &mut BackupOptions) -> Res
     if backups.volumes.keys().any(|name| is_pattern(name)) {
         backups.without_failover = Some(without_failover);
     }
+    backups.with_default_backup = names_that_ask_for_default_backup(volumes, backups);
     // Drop the entries of named volumes that only repeat the default, a nightly backup. Entries of
     // paths and patterns always stay.
     backups
         .volumes
         .retain(|name, options| is_path(name) || is_pattern(name) || *options != NIGHTLY);
     Ok(())
+}
+
+/// Returns the `volumes` and patterns that have `backup: true` or an equivalent, so that they do not
+/// inherit `backup: false`. Returns `None` if there are none, or if no pattern turns backups off.
+fn names_that_ask_for_default_backup(
+    volumes: &Map<String, Value>,
+    backups: &BackupOptions,
+) -> Option<Vec<String>> {
+    let turns_backups_off =
+        backups.volumes.iter().any(|(name, how)| is_pattern(name) && how.every_ms.is_none());
+    let names: Vec<String> = volumes
+        .iter()
+        .filter(|(name, options)| !is_path(name) && !options["backup"].is_null())
+        .filter(|(name, _)| backups.for_volume(name).has_default_backup())
+        .map(|(name, _)| name.clone())
+        .collect();
+    (turns_backups_off && !names.is_empty()).then_some(names)
 }
 
 /// Returns the options that `cluster.volume(name, …)` may have. They depend on whether `name` is a
@@ -269,6 +287,23 @@ mod tests {
         );
         let Bucket { path, endpoint, key, .. } = backups.bucket.expect("`to` names a bucket");
         assert_eq!([path, endpoint, key], ["b/f", "https://s3.eu-west-1.amazonaws.com", "s3"]);
+    }
+
+    #[test]
+    fn a_written_default_backup_is_recorded_only_if_a_pattern_turns_backups_off() {
+        let recorded = |for_all| {
+            let volumes = json!({
+                "*": { "backup": for_all }, "db:*": { "backup": true },
+                "a": { "backup": { "every": "1d" }, "on_loss": { "restore": "1h" } },
+                "b": { "size": "1GiB" }, "c": { "backup": false }, "./d": { "backup": true },
+            });
+            let backups = read(&json!({ "volumes": volumes })).expect("the options are valid");
+            backups.expect("the options differ from the defaults").with_default_backup
+        };
+        let mut names = recorded(json!(false)).expect("a pattern turns backups off");
+        names.sort();
+        assert_eq!(names, ["a", "db:*"]);
+        assert_eq!(recorded(json!({ "every": "1h" })), None);
     }
 
     #[test]

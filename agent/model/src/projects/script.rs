@@ -313,7 +313,10 @@ impl ScriptRecord {
 fn kind_of_backup_options(options: &BackupOptions) -> u32 {
     let opts_out_of_failover = options.without_failover.is_some();
     let has_mirrors = options.volumes.values().any(|volume| volume.mirrors.is_some());
-    if opts_out_of_failover {
+    if options.with_default_backup.is_some() {
+        // Volumes that keep their backups although a pattern turns backups off.
+        13
+    } else if opts_out_of_failover {
         11
     } else if options.verify_ms.is_some() || options.stays_on_nodes.is_some() {
         // An interval for verifying backups, or the explicit choice to keep them on nodes.

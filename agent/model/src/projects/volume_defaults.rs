@@ -4,8 +4,8 @@
 //! all volumes, and `web:*` for those of the service `web`. See also `volumes::defaults`.
 
 use super::{project::ProjectName, script::Declaration};
-use crate::volumes::defaults::is_pattern;
-use alloc::{collections::BTreeSet, format};
+use crate::volumes::defaults::{ExplicitDefaults, is_pattern};
+use alloc::{format, string::String, vec::Vec};
 
 impl Declaration {
     /// Copies the options that are declared under patterns to the volumes of `project`, and then
@@ -22,11 +22,15 @@ impl Declaration {
             return;
         }
 
-        // Failover moves a volume to another node when its node fails. Collect the volumes and
-        // patterns for which the user has turned it off, so that they do not inherit it below.
-        let declared_without_failover = options.without_failover.take().unwrap_or_default();
-        let mut without_failover: BTreeSet<_> =
-            declared_without_failover.iter().map(|name| project.full_name(name)).collect();
+        // Collect the volumes and patterns for which the user has turned failover off, or backups
+        // on, so that they do not inherit the opposite below.
+        let full_names = |names: Option<Vec<String>>| {
+            names.iter().flatten().map(|name| project.full_name(name)).collect()
+        };
+        let mut explicit = ExplicitDefaults {
+            without_failover: full_names(options.without_failover.take()),
+            with_backup: full_names(options.with_default_backup.take()),
+        };
 
         // Make two rounds: first for `SERVICE:*`, then for the general `*`. A volume keeps the
         // options that it already has, so the more specific pattern wins.
@@ -37,7 +41,7 @@ impl Declaration {
                 let mounts = spec.container.iter().flat_map(|container| &container.mounts);
                 for volume in mounts.filter_map(|mount| mount.source.volume()) {
                     if project.owns(volume) {
-                        options.inherit(volume, &pattern, &mut without_failover);
+                        options.inherit(volume, &pattern, &mut explicit);
                     }
                 }
             }

@@ -69,6 +69,11 @@ pub struct BackupOptions {
     /// (`defaults.rs`, kind 11).
     #[n(16)]
     pub without_failover: Option<Vec<String>>,
+    /// The volumes and patterns for which cluster.js asks for the default backup, as with `backup:
+    /// true`. They do not inherit `backup: false` from a pattern like `*`. Set only if the project
+    /// has such a pattern (`defaults.rs`, kind 13).
+    #[n(17)]
+    pub with_default_backup: Option<Vec<String>>,
 }
 
 /// A bucket or folder in which backups outlive their cluster. Each cluster has a folder there,
@@ -170,6 +175,11 @@ static ON_REQUEST: VolumeBackupOptions = VolumeBackupOptions {
 };
 
 impl VolumeBackupOptions {
+    /// Returns whether all options except those for failover have their defaults, as in `NIGHTLY`.
+    pub fn has_default_backup(&self) -> bool {
+        VolumeBackupOptions { restore_after_ms: None, mirrors: None, ..self.clone() } == NIGHTLY
+    }
+
     /// Returns the default options for a volume or a bind mount that cluster.js does not name.
     pub fn default_for(volume: &str) -> &'static VolumeBackupOptions {
         if volume.starts_with('/') { &ON_REQUEST } else { &NIGHTLY }

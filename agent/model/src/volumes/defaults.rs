@@ -4,7 +4,7 @@
 //! A user does not know all volumes, because images and uploaded folders add some. So the leader
 //! copies the options to each volume once all mounts are known. The patterns are not stored.
 
-use super::backup_options::{BackupOptions, NIGHTLY, VolumeBackupOptions};
+use super::backup_options::{BackupOptions, NIGHTLY};
 use crate::services::service::is_name;
 use alloc::{collections::BTreeSet, string::String};
 
@@ -13,25 +13,30 @@ pub fn is_pattern(name: &str) -> bool {
     name == "*" || name.strip_suffix(":*").is_some_and(is_name)
 }
 
+/// The volumes and patterns for which the user has written an option's default value. Their options
+/// look as if nothing was written, so they would otherwise inherit the opposite from a pattern.
+pub(crate) struct ExplicitDefaults {
+    /// Those with `on_loss: "wait"`.
+    pub(crate) without_failover: BTreeSet<String>,
+    /// Those with `backup: true`, or an equivalent.
+    pub(crate) with_backup: BTreeSet<String>,
+}
+
 impl BackupOptions {
     /// Gives `volume` the options of `pattern` (`*` or `SERVICE:*`), unless it has its own.
     ///
     /// Three groups of options are inherited independently: failover, backups and size. For
     /// example, a volume with its own backup schedule still inherits the size.
     ///
-    /// `without_failover` lists the volumes and patterns for which the user has turned failover
-    /// off. If it has `pattern`, this adds `volume` to it.
-    pub(crate) fn inherit(
-        &mut self,
-        volume: &str,
-        pattern: &str,
-        without_failover: &mut BTreeSet<String>,
-    ) {
+    /// If one of the sets in `explicit` has `pattern`, this adds `volume` to that set.
+    pub(crate) fn inherit(&mut self, volume: &str, pattern: &str, explicit: &mut ExplicitDefaults) {
         let Some(inherited) = self.volumes.get(pattern) else { return };
-        // The caller applies `SERVICE:*` first, and `*` second. If the first pattern turns failover
-        // off, add the volume to the set, so that the second cannot turn it on again.
-        if without_failover.contains(pattern) {
-            without_failover.insert(volume.into());
+        // The caller applies `SERVICE:*` first, and `*` second. Pass the first pattern's explicit
+        // choices on to the volume, so that the second pattern cannot reverse them.
+        for names in [&mut explicit.without_failover, &mut explicit.with_backup] {
+            if names.contains(pattern) {
+                names.insert(volume.into());
+            }
         }
 
         // Failover: the volume keeps its own choice, if it has made one. The choices are a movable
@@ -40,15 +45,15 @@ impl BackupOptions {
         let has_disk = self.disks.contains_key(volume);
         let has_mirror_or_restore = own.mirrors.is_some() || own.restore_after_ms.is_some();
         let has_own_failover =
-            has_disk || has_mirror_or_restore || without_failover.contains(volume);
+            has_disk || has_mirror_or_restore || explicit.without_failover.contains(volume);
         let failover = if has_own_failover { own } else { inherited };
 
-        // Backups: a volume whose options equal the default, `NIGHTLY`, inherits. That includes a
-        // volume for which the user has written the default, because the two cannot be told apart.
-        // The struct also has the two failover fields, so leave them out when comparing.
-        let own_backups =
-            VolumeBackupOptions { restore_after_ms: None, mirrors: None, ..own.clone() };
-        let mut merged = if own_backups == NIGHTLY { inherited.clone() } else { own_backups };
+        // Backups: a volume with the default options inherits. If the user has written `backup:
+        // true` for it, it still inherits a schedule, but not `backup: false`.
+        let would_lose_backups =
+            inherited.every_ms.is_none() && explicit.with_backup.contains(volume);
+        let inherits_backups = own.has_default_backup() && !would_lose_backups;
+        let mut merged = if inherits_backups { inherited.clone() } else { own.clone() };
         // Add the failover options that were chosen above. The default needs no entry.
         merged.restore_after_ms = failover.restore_after_ms;
         merged.mirrors = failover.mirrors;

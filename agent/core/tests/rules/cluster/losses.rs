@@ -206,3 +206,22 @@ fn the_options_of_a_volume_take_precedence_over_those_for_all() {
     let leases = Vec::from_iter(declared.services.values().map(Lease::for_spec));
     assert_eq!((leases, options.without_failover), (vec![None, Some(Lease(AFTER_MS)), None], None));
 }
+
+#[test]
+fn a_volume_that_asks_for_backups_inherits_a_schedule_but_not_their_absence() {
+    // Returns the time between two backups of `rows`, `wal` and `keys`.
+    let schedules = |every_ms, asking: &str| {
+        let mut declaration = shop(&[asking]);
+        let options = declaration.backups.as_mut().expect("it has some");
+        options.volumes.insert("*".into(), VolumeBackupOptions { every_ms, ..NIGHTLY.clone() });
+        options.with_default_backup = Some(vec![asking.into()]);
+        let declared = completed(declaration, &ProjectName::parse("blog").expect("it is valid"));
+        let options = declared.backups.expect("it has some");
+        assert_eq!(options.with_default_backup, None);
+        ["blog/rows", "blog/wal", "blog/keys"].map(|volume| options.for_volume(volume).every_ms)
+    };
+    let (nightly, hourly) = (NIGHTLY.every_ms, Some(3_600_000));
+    assert_eq!(schedules(None, "rows"), [nightly, None, None]);
+    assert_eq!(schedules(None, "db:*"), [nightly, nightly, None]);
+    assert_eq!(schedules(hourly, "rows"), [hourly; 3]);
+}

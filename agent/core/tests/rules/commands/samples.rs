@@ -794,6 +794,7 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         verify_ms: (spec.kind() >= 10).then_some(1 << 30),
         stays_on_nodes: (spec.kind() >= 10).then_some(true),
         without_failover: (spec.kind() >= 11).then(|| vec!["data".into()]),
+        with_default_backup: (spec.kind() >= 13).then(|| vec!["data".into()]),
     }));
     let builds = (spec.kind() >= 8).then(|| {
         BuildOptions { user_namespace: (spec.kind() >= 11).then_some(true), ..build_options() }
