@@ -81,21 +81,21 @@ fn add_volumes(volumes: &Map<String, Value>, backups: &mut BackupOptions) -> Res
     Ok(())
 }
 
-/// Returns the `volumes` and patterns that have `backup: true` or an equivalent, so that they do not
-/// inherit `backup: false`. Returns `None` if there are none, or if no pattern turns backups off.
+/// Returns the `volumes` and patterns that have `backup: true` or an equivalent, which must keep
+/// their nightly backup. Returns `None` if there are none, or if no pattern asks for fewer backups.
 fn names_that_ask_for_default_backup(
     volumes: &Map<String, Value>,
     backups: &BackupOptions,
 ) -> Option<Vec<String>> {
-    let turns_backups_off =
-        backups.volumes.iter().any(|(name, how)| is_pattern(name) && how.every_ms.is_none());
+    let has_rarer_pattern =
+        backups.volumes.iter().any(|(name, how)| is_pattern(name) && how.is_rarer_than_nightly());
     let names: Vec<String> = volumes
         .iter()
         .filter(|(name, options)| !is_path(name) && !options["backup"].is_null())
         .filter(|(name, _)| backups.for_volume(name).has_default_backup())
         .map(|(name, _)| name.clone())
         .collect();
-    (turns_backups_off && !names.is_empty()).then_some(names)
+    (has_rarer_pattern && !names.is_empty()).then_some(names)
 }
 
 /// Returns the options that `cluster.volume(name, …)` may have. They depend on whether `name` is a
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_written_default_backup_is_recorded_only_if_a_pattern_turns_backups_off() {
+    fn a_written_default_backup_is_recorded_only_if_a_pattern_asks_for_fewer_backups() {
         let recorded = |for_all| {
             let volumes = json!({
                 "*": { "backup": for_all }, "db:*": { "backup": true },

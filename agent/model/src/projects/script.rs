@@ -314,7 +314,7 @@ fn kind_of_backup_options(options: &BackupOptions) -> u32 {
     let opts_out_of_failover = options.without_failover.is_some();
     let has_mirrors = options.volumes.values().any(|volume| volume.mirrors.is_some());
     if options.with_default_backup.is_some() {
-        // Volumes that keep their backups although a pattern turns backups off.
+        // Volumes that keep their nightly backup although a pattern asks for fewer backups.
         13
     } else if opts_out_of_failover {
         11

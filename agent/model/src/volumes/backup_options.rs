@@ -70,8 +70,8 @@ pub struct BackupOptions {
     #[n(16)]
     pub without_failover: Option<Vec<String>>,
     /// The volumes and patterns for which cluster.js asks for the default backup, as with `backup:
-    /// true`. They do not inherit `backup: false` from a pattern like `*`. Set only if the project
-    /// has such a pattern (`defaults.rs`, kind 13).
+    /// true`. They stay nightly if a pattern like `*` asks for fewer backups, or none. Set only if
+    /// the project has such a pattern (`defaults.rs`, kind 13).
     #[n(17)]
     pub with_default_backup: Option<Vec<String>>,
 }
@@ -178,6 +178,11 @@ impl VolumeBackupOptions {
     /// Returns whether all options except those for failover have their defaults, as in `NIGHTLY`.
     pub fn has_default_backup(&self) -> bool {
         VolumeBackupOptions { restore_after_ms: None, mirrors: None, ..self.clone() } == NIGHTLY
+    }
+
+    /// Returns whether automatic backups are off, or more than a day apart.
+    pub fn is_rarer_than_nightly(&self) -> bool {
+        self.every_ms.is_none_or(|every_ms| every_ms > DAY_MS)
     }
 
     /// Returns the default options for a volume or a bind mount that cluster.js does not name.

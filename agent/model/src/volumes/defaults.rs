@@ -49,11 +49,14 @@ impl BackupOptions {
         let failover = if has_own_failover { own } else { inherited };
 
         // Backups: a volume with the default options inherits. If the user has written `backup:
-        // true` for it, it still inherits a schedule, but not `backup: false`.
-        let would_lose_backups =
-            inherited.every_ms.is_none() && explicit.with_backup.contains(volume);
-        let inherits_backups = own.has_default_backup() && !would_lose_backups;
-        let mut merged = if inherits_backups { inherited.clone() } else { own.clone() };
+        // true` for it, it must still be backed up at least nightly.
+        let mut merged = if own.has_default_backup() { inherited.clone() } else { own.clone() };
+        if own.has_default_backup()
+            && explicit.with_backup.contains(volume)
+            && merged.is_rarer_than_nightly()
+        {
+            merged.every_ms = NIGHTLY.every_ms;
+        }
         // Add the failover options that were chosen above. The default needs no entry.
         merged.restore_after_ms = failover.restore_after_ms;
         merged.mirrors = failover.mirrors;

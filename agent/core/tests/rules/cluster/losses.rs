@@ -208,7 +208,7 @@ fn the_options_of_a_volume_take_precedence_over_those_for_all() {
 }
 
 #[test]
-fn a_volume_that_asks_for_backups_inherits_a_schedule_but_not_their_absence() {
+fn a_volume_that_asks_for_backups_inherits_only_a_more_frequent_schedule() {
     // Returns the time between two backups of `rows`, `wal` and `keys`.
     let schedules = |every_ms, asking: &str| {
         let mut declaration = shop(&[asking]);
@@ -224,4 +224,6 @@ fn a_volume_that_asks_for_backups_inherits_a_schedule_but_not_their_absence() {
     assert_eq!(schedules(None, "rows"), [nightly, None, None]);
     assert_eq!(schedules(None, "db:*"), [nightly, nightly, None]);
     assert_eq!(schedules(hourly, "rows"), [hourly; 3]);
+    let weekly = Some(7 * 86_400_000);
+    assert_eq!(schedules(weekly, "rows"), [nightly, weekly, weekly]);
 }
