@@ -226,6 +226,13 @@ async fn replace_all(
             Err(failure) if replaced_count == 0 => {
                 return Err(failure.hint("nothing else was changed"));
             }
+            Err(failure) if args.back => {
+                return Err(failure.hint(format!(
+                    "{replaced_count} of {} nodes run the previous binary again; `disco upgrade \
+                     --back` continues with the others",
+                    steps.len()
+                )));
+            }
             Err(failure) => {
                 return Err(failure.hint(format!(
                     "{replaced_count} of {} nodes run the new binary, and can keep it; `disco upgrade \
@@ -273,7 +280,7 @@ fn report_omitted_nodes(
 fn success_message(node_count: usize, args: &UpgradeArgs) -> String {
     match (node_count, args.back) {
         // This is no error, because a script may repeat a rollback that has already succeeded.
-        (0, true) => "nothing was changed, because no node has a previous binary".to_owned(),
+        (0, true) => "nothing was changed: no reachable node has a previous binary".to_owned(),
         (0, false) => "every node already has this binary".to_owned(),
         (1, true) => "1 node runs the previous binary again".to_owned(),
         (1, false) => {
