@@ -97,12 +97,14 @@ pub const SERVICE_OPTIONS: &[ServiceOption] = &[
     container("compose", Typed, "true"),
 ];
 
-/// Returns whether text with a Compose variable's value is stored as a secret at `path` in
-/// `x-disco`. The path has the option's name, and then the keys of the maps inside it.
-pub fn takes_secret(path: &[&str]) -> bool {
+/// Returns whether `text` at `path` in `x-disco` is stored as a secret if it contains a Compose
+/// variable's value. The path has the option's name, and then the keys of the maps inside it.
+pub fn takes_secret(path: &[&str], text: &str) -> bool {
     match path {
-        // The address and the headers often contain a token. The other fields must be plain values.
-        ["logs", "to"] | ["logs", "headers", _] => true,
+        // Only HTTP requests can carry a token. Any other address stays plain, so that it can be
+        // validated before the deploy.
+        ["logs", "to"] => text.starts_with("https://") || text.starts_with("http://"),
+        ["logs", "headers", _] => true,
         [name, ..] => SERVICE_OPTIONS.iter().any(|option| {
             option.name == *name && matches!(option.scalars, TextOrSecret | TypedOrSecret)
         }),

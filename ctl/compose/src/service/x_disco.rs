@@ -162,7 +162,7 @@ fn json_of(service: &Service, node: &Node, path: &[&str], name: &str, is_text: b
             })
             .collect(),
         // The value of a variable may be confidential, so store it as a secret where possible.
-        Value::Text(text) if takes_secret(path) && text.has_variable_values() => {
+        Value::Text(text) if takes_secret(path, &text.text) && text.has_variable_values() => {
             service.shared.secrets.value(text, service.name, name)
         }
         Value::Text(text)

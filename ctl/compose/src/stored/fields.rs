@@ -64,7 +64,9 @@ fn check<'a>(
             }
         }
         // This field can hold a secret. Only its unset variables may be an obstacle.
-        Value::Text(text) if takes_secrets(path) => record_unset_variables(tracker, text, path),
+        Value::Text(text) if takes_secrets(path, text) => {
+            record_unset_variables(tracker, text, path)
+        }
         Value::Text(text) => {
             // This field cannot hold a secret, so all its variables need local values.
             tracker
@@ -117,13 +119,16 @@ fn record_plain_text_variables(tracker: &VariableTracker, service: Option<&str>,
     }
 }
 
-/// Returns whether the Compose field at `path` (without the service's name) may hold a secret.
-fn takes_secrets(path: &[&str]) -> bool {
+/// Returns whether the Compose field at `path` (without the service's name) may hold `text` as a
+/// secret.
+fn takes_secrets(path: &[&str], text: &Text) -> bool {
     match path {
         ["services", "environment" | "command" | "entrypoint", ..]
         | ["services", "healthcheck", "test"]
         | ["configs" | "secrets", _, "content"] => true,
-        ["services", "x-disco", option_path @ ..] => disco_spec::takes_secret(option_path),
+        ["services", "x-disco", option_path @ ..] => {
+            disco_spec::takes_secret(option_path, &text.text)
+        }
         _ => false,
     }
 }
