@@ -1,7 +1,10 @@
 //! Tests the one answer to "does this service run as declared?".
 
 use super::start_order::{after, ends, job};
-use crate::support::cluster::{Cluster, container, spec};
+use crate::{
+    support::cluster::{Cluster, container, spec},
+    volumes::placement::with,
+};
 use disco_model::{
     base::ids::NodeId,
     cluster::condition::NodeCondition,
@@ -192,6 +195,42 @@ fn an_obstacle_that_lasts_blocks_the_service() {
         pass(&mut cluster, 1);
         assert_eq!(told(&cluster, "web"), format!("blocked web {reason}"));
     }
+}
+
+/// Lets time pass without a plan, so that no node answers the leader's questions about host paths.
+fn pass_without_answers(cluster: &mut Cluster, seconds: u64) {
+    for _ in 0..seconds {
+        cluster.observed.watch(&cluster.state, cluster.now.mono);
+        cluster.advance(1_000);
+    }
+}
+
+#[test]
+fn a_slow_check_of_bind_mounts_does_not_block_the_service() {
+    let mut cluster = Cluster::new(2);
+    cluster.files.extend([(1, "/photos"), (2, "/photos")]);
+    cluster.set("web", with("a", &["/photos"]));
+    pass_without_answers(&mut cluster, 20);
+    assert_eq!(told(&cluster, "web"), "progressing web unplaced");
+    cluster.settle();
+    assert_eq!(told(&cluster, "web"), "ready");
+}
+
+#[test]
+fn a_check_of_bind_mounts_hides_no_obstacle() {
+    let mut cluster = Cluster::new(2);
+    cluster.set("web", ServiceSpec { memory: Some(1 << 50), ..with("a", &["/photos"]) });
+    for _ in 0..6 {
+        pass(&mut cluster, 1);
+    }
+    assert_eq!(told(&cluster, "web"), "blocked web unplaced");
+    pass_without_answers(&mut cluster, 20);
+    assert_eq!(told(&cluster, "web"), "blocked web unplaced");
+
+    // A check that never ends is reported once the deadline has passed.
+    cluster.set("api", with("a", &["/music"]));
+    pass_without_answers(&mut cluster, 3_600);
+    assert_eq!(told(&cluster, "api"), "blocked api unplaced");
 }
 
 #[test]

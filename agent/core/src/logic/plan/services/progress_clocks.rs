@@ -3,7 +3,7 @@
 //! that misses its deadline as failed.
 
 use crate::logic::{
-    plan::cluster::conditions::Conditions,
+    plan::{cluster::conditions::Conditions, volumes::host_paths::HostPaths},
     state::{Assessor, Finding, State},
 };
 use disco_model::{
@@ -75,6 +75,7 @@ impl ProgressClocks {
         &mut self,
         state: &State,
         node_conditions: &Conditions,
+        host_paths: &HostPaths,
         now: u64,
     ) {
         let old_clocks = std::mem::take(&mut self.0);
@@ -109,6 +110,16 @@ impl ProgressClocks {
             let lacks_capacity = matches!(cause.reason, Reason::Unplaced | Reason::TooFewNodes);
             if clock.waiting_for != current_wait || (lacks_capacity && expects_capacity) {
                 clock.waiting_for = current_wait;
+                clock.waiting_since = now;
+            }
+
+            // Before it places a task, the leader asks the nodes about the task's bind mounts. That
+            // can take many seconds with slow disks or large folders, but it is no obstacle. A
+            // service that is blocked already stays so, because the leader repeats the question.
+            if cause.reason == Reason::Unplaced
+                && !clock.is_blocked(now)
+                && host_paths.path_awaiting_reports(state, service.spec(), now).is_some()
+            {
                 clock.waiting_since = now;
             }
 
