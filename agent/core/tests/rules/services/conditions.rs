@@ -234,6 +234,24 @@ fn a_check_of_bind_mounts_hides_no_obstacle() {
 }
 
 #[test]
+fn a_service_gets_its_whole_deadline_once_a_removed_service_has_made_room() {
+    let mut cluster = Cluster::new(2);
+    let memory = cluster.state.nodes[&NodeId(1)].memory;
+    let large = ServiceSpec { memory: Some(memory / 3 * 2), ..spec("a", 1) };
+    cluster.run("db", large.clone());
+    cluster.run("web", large);
+    cluster.lose(cluster.newest("web").node);
+    pass(&mut cluster, 3_600);
+    assert_eq!(told(&cluster, "web"), "blocked web unplaced");
+
+    cluster.apply(Command::ServiceRemove("db".into()));
+    pass(&mut cluster, 1);
+    cluster.run_orders();
+    pass(&mut cluster, 1);
+    assert_eq!(told(&cluster, "web"), "progressing web starting");
+}
+
+#[test]
 fn a_site_is_blocked_while_no_node_can_open_the_port_for_clients() {
     let mut cluster = Cluster::new(2);
     let public = PublicSpec { names: vec![PublicName::of_nodes()], ..PublicSpec::default() };

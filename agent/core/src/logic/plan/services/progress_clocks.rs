@@ -32,6 +32,9 @@ pub(super) struct ProgressClock {
     pub since: u64,
     waiting_for: WaitCause,
     waiting_since: u64,
+    /// Whether this wait has blocked the service at any time. It stays true when `waiting_since` is
+    /// reset because capacity is about to appear.
+    was_blocked: bool,
     /// The highest percentage that a download of the image has reached.
     image_download_percent: Option<u8>,
 }
@@ -101,9 +104,11 @@ impl ProgressClocks {
                     since: now,
                     waiting_for: current_wait,
                     waiting_since: now,
+                    was_blocked: false,
                     image_download_percent: None,
                 },
             };
+            clock.was_blocked |= clock.is_blocked(now);
 
             // Restart the wait that leads to "blocked" if the service now waits for something else,
             // or if the capacity that it lacks is about to appear.
@@ -144,7 +149,7 @@ impl ProgressClock {
 
     /// Returns whether the service was blocked, and has now moved on to a different `step`.
     fn has_become_unblocked(&self, step: WaitCause, now: u64) -> bool {
-        self.is_blocked(now) && self.waiting_for != step
+        (self.was_blocked || self.is_blocked(now)) && self.waiting_for != step
     }
 }
 
