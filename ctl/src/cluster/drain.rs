@@ -86,12 +86,17 @@ async fn until_empty(
     }
 }
 
-/// Returns the reasons why this node's tasks cannot be replaced on other nodes. Ignores services
-/// that have no task on this node, because their problems do not affect the drain.
+/// Returns the reasons why this node's tasks cannot be replaced on other nodes.
+///
+/// Ignores services that have no task on this node, because their problems do not affect the drain.
+/// Also ignores services with a task that is still stopping, because its replacement may only be
+/// waiting for it to exit.
 fn unplaced_of(status: &v1::Status, node: &str) -> Vec<String> {
-    let on_node =
-        status.services.iter().filter(|service| service.tasks.iter().any(|task| task.node == node));
-    on_node.flat_map(|s| s.unplaced.iter().map(|reason| format!("{}: {reason}", s.name))).collect()
+    let is_stopping = |task: &v1::Task| !task.wanted && !task.has_ended();
+    let stuck = status.services.iter().filter(|service| {
+        service.tasks.iter().any(|task| task.node == node) && !service.tasks.iter().any(is_stopping)
+    });
+    stuck.flat_map(|s| s.unplaced.iter().map(|reason| format!("{}: {reason}", s.name))).collect()
 }
 
 #[cfg(test)]
@@ -111,5 +116,14 @@ mod tests {
         assert!(unplaced_of(&status, &here).is_empty());
         status.services[0].unplaced = vec!["no other node".into()];
         assert_eq!(unplaced_of(&status, &here), ["web: no other node"]);
+    }
+
+    #[test]
+    fn a_replacement_that_waits_for_a_stopping_task_is_no_obstacle() {
+        let mut status = samples::status();
+        status.services = vec![samples::service("web", 1, "done", &[("stopping", 1, false)])];
+        status.services[0].unplaced = vec!["the task that it replaces has not stopped yet".into()];
+        let here = status.services[0].tasks[0].node.clone();
+        assert!(unplaced_of(&status, &here).is_empty());
     }
 }
