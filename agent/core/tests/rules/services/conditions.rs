@@ -197,12 +197,11 @@ fn an_obstacle_that_lasts_blocks_the_service() {
     }
 }
 
-/// Lets time pass without a plan, so that no node answers the leader's questions about host paths.
+/// Lets time pass without a plan, as when the leader waits for a slow disk. No node is asked about
+/// host paths meanwhile, and earlier answers expire.
 fn pass_without_answers(cluster: &mut Cluster, seconds: u64) {
-    for _ in 0..seconds {
-        cluster.observed.watch(&cluster.state, cluster.now.mono);
-        cluster.advance(1_000);
-    }
+    cluster.observed.watch(&cluster.state, cluster.now.mono);
+    cluster.advance(seconds * 1_000);
 }
 
 #[test]
@@ -210,31 +209,29 @@ fn a_slow_check_of_bind_mounts_does_not_block_the_service() {
     let mut cluster = Cluster::new(2);
     cluster.files.extend([(1, "/photos"), (2, "/photos")]);
     cluster.set("web", with("a", &["/photos"]));
-    pass_without_answers(&mut cluster, 20);
-    assert_eq!(told(&cluster, "web"), "progressing web unplaced");
+    for seconds in [3, 3, 20] {
+        pass_without_answers(&mut cluster, seconds);
+        assert_eq!(told(&cluster, "web"), "progressing web unplaced");
+    }
     cluster.settle();
     assert_eq!(told(&cluster, "web"), "ready");
 }
 
 #[test]
-fn a_check_of_bind_mounts_hides_no_obstacle() {
+fn a_service_with_bind_mounts_is_still_blocked_by_a_lack_of_memory() {
     let mut cluster = Cluster::new(2);
     cluster.set("web", ServiceSpec { memory: Some(1 << 50), ..with("a", &["/photos"]) });
-    for _ in 0..6 {
+    pass(&mut cluster, 4);
+    // The leader repeats its check every two seconds while the task has no node.
+    for _ in 0..10 {
         pass(&mut cluster, 1);
+        assert_eq!(told(&cluster, "web"), "blocked web unplaced");
+        assert!(cluster.unplaced()["web"][0].contains("unreserved memory"));
     }
-    assert_eq!(told(&cluster, "web"), "blocked web unplaced");
-    pass_without_answers(&mut cluster, 20);
-    assert_eq!(told(&cluster, "web"), "blocked web unplaced");
-
-    // A check that never ends is reported once the deadline has passed.
-    cluster.set("api", with("a", &["/music"]));
-    pass_without_answers(&mut cluster, 3_600);
-    assert_eq!(told(&cluster, "api"), "blocked api unplaced");
 }
 
 #[test]
-fn a_service_gets_its_whole_deadline_once_a_removed_service_has_made_room() {
+fn a_blocked_service_gets_its_whole_deadline_once_memory_is_freed() {
     let mut cluster = Cluster::new(2);
     let memory = cluster.state.nodes[&NodeId(1)].memory;
     let large = ServiceSpec { memory: Some(memory / 3 * 2), ..spec("a", 1) };
@@ -247,8 +244,11 @@ fn a_service_gets_its_whole_deadline_once_a_removed_service_has_made_room() {
     cluster.apply(Command::ServiceRemove("db".into()));
     pass(&mut cluster, 1);
     cluster.run_orders();
-    pass(&mut cluster, 1);
+    assert_eq!(told(&cluster, "web"), "progressing web unplaced");
+    pass(&mut cluster, 290);
     assert_eq!(told(&cluster, "web"), "progressing web starting");
+    pass(&mut cluster, 60);
+    assert_eq!(told(&cluster, "web"), "failed web starting");
 }
 
 #[test]

@@ -495,7 +495,7 @@ impl LeaderObservations {
         self.watch_images(state, now);
         self.watch_nodes(state, now);
         self.crash_loops.watch(state, now);
-        self.progress.watch(state, &self.conditions, &self.host_paths, now);
+        self.progress.watch(state, &self.conditions, now);
     }
 
     /// Forgets what was observed about nodes that are no longer in the cluster.

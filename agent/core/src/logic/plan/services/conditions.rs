@@ -107,7 +107,9 @@ fn apply_timeouts(
         return Condition::Progressing(cause);
     };
     let is_late = has_missed_deadline(input, service, timer.since, deadline_ms);
-    if is_obstacle(&cause) && (timer.is_blocked(now) || is_late) {
+    let has_waited_too_long =
+        timer.is_blocked(now) && !awaits_host_path_check(input, service, &cause);
+    if is_obstacle(&cause) && (has_waited_too_long || is_late) {
         return Condition::Blocked(cause);
     }
     if !is_late {
@@ -129,6 +131,15 @@ fn apply_timeouts(
 /// no node only because it is about to get one.
 fn is_obstacle(cause: &Cause) -> bool {
     cause.reason.is_obstacle() && !cause.message.is_empty()
+}
+
+/// Returns whether the service's tasks cannot be placed yet because the leader is still asking the
+/// nodes about their bind mounts. With slow disks or several large folders, this takes longer than
+/// an obstacle may last, but it ends by itself.
+fn awaits_host_path_check(input: &PlanInput, service: &ServiceRecord, cause: &Cause) -> bool {
+    let host_paths = &input.observed.host_paths;
+    cause.reason == Reason::Unplaced
+        && host_paths.path_awaiting_reports(input.state, service.spec(), input.now.mono).is_some()
 }
 
 /// Returns whether a service that has been progressing `since` then has used up `deadline_ms`, and

@@ -3,7 +3,7 @@
 //! that misses its deadline as failed.
 
 use crate::logic::{
-    plan::{cluster::conditions::Conditions, volumes::host_paths::HostPaths},
+    plan::cluster::conditions::Conditions,
     state::{Assessor, Finding, State},
 };
 use disco_model::{
@@ -32,9 +32,6 @@ pub(super) struct ProgressClock {
     pub since: u64,
     waiting_for: WaitCause,
     waiting_since: u64,
-    /// Whether this wait has blocked the service at any time. It stays true when `waiting_since` is
-    /// reset because capacity is about to appear.
-    was_blocked: bool,
     /// The highest percentage that a download of the image has reached.
     image_download_percent: Option<u8>,
 }
@@ -78,7 +75,6 @@ impl ProgressClocks {
         &mut self,
         state: &State,
         node_conditions: &Conditions,
-        host_paths: &HostPaths,
         now: u64,
     ) {
         let old_clocks = std::mem::take(&mut self.0);
@@ -104,27 +100,19 @@ impl ProgressClocks {
                     since: now,
                     waiting_for: current_wait,
                     waiting_since: now,
-                    was_blocked: false,
                     image_download_percent: None,
                 },
             };
-            clock.was_blocked |= clock.is_blocked(now);
 
             // Restart the wait that leads to "blocked" if the service now waits for something else,
             // or if the capacity that it lacks is about to appear.
             let lacks_capacity = matches!(cause.reason, Reason::Unplaced | Reason::TooFewNodes);
             if clock.waiting_for != current_wait || (lacks_capacity && expects_capacity) {
+                // A block ends here too, so the service gets its whole deadline to start.
+                if clock.is_blocked(now) {
+                    clock.since = now;
+                }
                 clock.waiting_for = current_wait;
-                clock.waiting_since = now;
-            }
-
-            // Before it places a task, the leader asks the nodes about the task's bind mounts. That
-            // can take many seconds with slow disks or large folders, but it is no obstacle. A
-            // service that is blocked already stays so, because the leader repeats the question.
-            if cause.reason == Reason::Unplaced
-                && !clock.is_blocked(now)
-                && host_paths.path_awaiting_reports(state, service.spec(), now).is_some()
-            {
                 clock.waiting_since = now;
             }
 
@@ -149,7 +137,7 @@ impl ProgressClock {
 
     /// Returns whether the service was blocked, and has now moved on to a different `step`.
     fn has_become_unblocked(&self, step: WaitCause, now: u64) -> bool {
-        (self.was_blocked || self.is_blocked(now)) && self.waiting_for != step
+        self.is_blocked(now) && self.waiting_for != step
     }
 }
 
