@@ -90,6 +90,14 @@ impl v1::Task {
     pub fn has_ended(&self) -> bool {
         self.is(TaskState::Exited) || self.is(TaskState::Failed)
     }
+
+    /// Whether the cluster has decided to stop the task, and can expect it to exit. A task on a
+    /// lost node does not count, because that node may never report again.
+    pub fn is_ending(&self, nodes: &[v1::Node]) -> bool {
+        let is_on_lost_node =
+            nodes.iter().any(|node| node.id == self.node && node.is(NodeState::Lost));
+        !self.wanted && !self.has_ended() && !is_on_lost_node
+    }
 }
 
 impl v1::Node {

@@ -92,7 +92,7 @@ async fn until_empty(
 /// Also ignores services with a task that is still stopping, because its replacement may only be
 /// waiting for it to exit.
 fn unplaced_of(status: &v1::Status, node: &str) -> Vec<String> {
-    let is_stopping = |task: &v1::Task| !task.wanted && !task.has_ended();
+    let is_stopping = |task: &v1::Task| task.is_ending(&status.nodes);
     let stuck = status.services.iter().filter(|service| {
         service.tasks.iter().any(|task| task.node == node) && !service.tasks.iter().any(is_stopping)
     });
@@ -125,5 +125,16 @@ mod tests {
         status.services[0].unplaced = vec!["the task that it replaces has not stopped yet".into()];
         let here = status.services[0].tasks[0].node.clone();
         assert!(unplaced_of(&status, &here).is_empty());
+    }
+
+    #[test]
+    fn an_old_task_on_a_lost_node_hides_no_obstacle() {
+        let mut status = samples::status();
+        let tasks = [("running", 2, true), ("running", 2, false)];
+        status.services = vec![samples::service("web", 2, "done", &tasks)];
+        assert!(status.nodes[1].is(NodeState::Lost));
+        status.services[0].tasks[1].node = status.nodes[1].id.clone();
+        status.services[0].unplaced = vec!["no other node".into()];
+        assert_eq!(unplaced_of(&status, &status.nodes[0].id), ["web: no other node"]);
     }
 }

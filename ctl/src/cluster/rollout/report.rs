@@ -492,7 +492,7 @@ impl Progress {
             old: count(&|task| {
                 task.wanted && task.version != service.version && !is_on_lost_node(task)
             }),
-            ending: count(&|task| !task.wanted && !task.has_ended() && !is_on_lost_node(task)),
+            ending: count(&|task| task.is_ending(nodes)),
         }
     }
 
