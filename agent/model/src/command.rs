@@ -819,6 +819,7 @@ impl Command {
             | ImageSet { architectures: Some(_), .. } => 8,
             Launch { parameters, .. } if !parameters.is_empty() => 4,
             AdminIssue { scope: Some(_), .. } => super::cluster::admin::AdminScope::KIND,
+            TokenCreate { role: Role::Device, .. } => 14,
             TokenCreate { labels: Some(_), .. }
             | TokenCreate { key: Some(_), .. }
             | AdminIssue { .. } => 6,

@@ -571,7 +571,7 @@ fn launch(parameters: HashMap<String, String>) -> Result<BTreeMap<String, String
 }
 
 fn role(text: &str) -> Result<Role, Status> {
-    [Role::Manager, Role::Worker]
+    [Role::Manager, Role::Worker, Role::Device]
         .into_iter()
         .find(|role| role.as_str() == text)
         .ok_or_else(|| invalid("role", text))

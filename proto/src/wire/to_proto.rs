@@ -968,7 +968,13 @@ fn node(
     task_users: &BTreeMap<NodeId, TaskUsers>,
 ) -> v1::Node {
     let votes = record.member.is_some_and(|member| voters.contains(&member));
-    let role = if votes { Role::Manager } else { Role::Worker };
+    let role = if votes {
+        Role::Manager
+    } else if record.is_device() {
+        Role::Device
+    } else {
+        Role::Worker
+    };
     v1::Node {
         clock_ahead_ms: wrong_clocks
             .iter()

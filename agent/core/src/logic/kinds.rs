@@ -282,3 +282,5 @@ pub(crate) const DEPLOY_RECORDS: u32 = 14;
 pub(crate) const TRASH_EVENTS: u32 = 14;
 /// Hooks, health checks, headers and labels can have secrets.
 pub(crate) const SECRETS_IN_ALL_FIELDS: u32 = 14;
+/// Devices, and what global services have gained with them: volumes, and updates that stop first.
+pub const DEVICES: u32 = 14;

@@ -3,6 +3,7 @@
 mod cluster;
 mod codes;
 mod commands;
+mod devices;
 mod machines;
 mod network;
 mod projects;

@@ -5,9 +5,12 @@ use super::{
     host::{DockerObservation, HostRecord},
     share::ShareOffer,
 };
-use crate::base::{
-    ids::{MemberId, NodeId},
-    limits::ADDRESS_BYTES_MAX,
+use crate::{
+    base::{
+        ids::{MemberId, NodeId},
+        limits::ADDRESS_BYTES_MAX,
+    },
+    machines::node_image::is_volunteer,
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -15,6 +18,9 @@ use minicbor::{Decode, Encode};
 /// The port for all connections to a node, unless the node's configuration sets another. Machines
 /// that a provider creates always use it.
 pub const PORT: u16 = 5080;
+
+/// The label that each device has, with the value `device`.
+pub const ROLE_LABEL: &str = "disco.role";
 
 /// What the cluster knows about a machine that runs `discod`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -135,6 +141,17 @@ pub struct ShutdownOrder {
 }
 
 impl NodeRecord {
+    /// Whether the node has joined with a token for devices. All other nodes are *servers*.
+    pub fn is_device(&self) -> bool {
+        self.admitted_role == Role::Device
+    }
+
+    /// Whether the node may hold what is not its own work, such as a site's key, a login or another
+    /// node's backups. Strangers may get at the disks of devices and of volunteers' nodes.
+    pub fn is_trusted(&self) -> bool {
+        !self.is_device() && !is_volunteer(self)
+    }
+
     /// Whether the provider `local` has created the node on the user's own computer. Only its
     /// machines have loopback addresses.
     pub fn is_on_own_computer(&self) -> bool {
@@ -181,6 +198,10 @@ pub const UNREACHABLE: &str = "unreachable";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Role {
+    /// A node that is often off and may be stolen, so it is trusted with its own work only. It keeps
+    /// this role for good (kind 14).
+    #[n(2)]
+    Device,
     #[n(0)]
     Worker,
     #[n(1)]
@@ -190,6 +211,7 @@ pub enum Role {
 impl Role {
     pub fn as_str(self) -> &'static str {
         match self {
+            Role::Device => "device",
             Role::Worker => "worker",
             Role::Manager => "manager",
         }

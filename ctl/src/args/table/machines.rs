@@ -140,9 +140,9 @@ const ROLE: Flag = Flag {
     long: "role",
     short: None,
     value: Some("ROLE"),
-    choices: &["manager", "worker"],
+    choices: &["manager", "worker", "device"],
     required: true,
-    help: "the highest role of the nodes that join: manager or worker",
+    help: "the highest role of the nodes that join: manager, worker or device",
 };
 
 pub const SPECS: &[Spec] = &[
@@ -569,6 +569,7 @@ fn instance(words: &ParsedArguments, desired: InstanceDesired) -> Result<Command
 fn token_create(words: &ParsedArguments) -> Result<Command, Failure> {
     let role = match words.value("role") {
         Some("manager") => Role::Manager,
+        Some("device") => Role::Device,
         Some(_) => Role::Worker,
         None => {
             return Err(Failure::error("`disco token create` needs --role")

@@ -8,6 +8,7 @@ mod apply;
 mod authors;
 mod capacity;
 mod cluster;
+mod devices;
 mod events;
 mod machines;
 mod network;

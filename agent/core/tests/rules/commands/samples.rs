@@ -185,7 +185,7 @@ macro_rules! values {
 pub fn values() -> Vec<(&'static str, Command)> {
     let operation = OperationId { cluster: ClusterId(1), epoch: 0, index: 7 };
     let mut all = Vec::new();
-    all.extend(values!(Role: Worker, Manager).map(|(name, value)| (name, token(value))));
+    all.extend(values!(Role: Worker, Manager, Device).map(|(name, value)| (name, token(value))));
     all.extend(
         values!(InstanceDesired: Running, Stopped, Terminated)
             .map(|(name, value)| (name, instance_set(value))),

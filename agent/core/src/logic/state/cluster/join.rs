@@ -17,7 +17,7 @@ use disco_model::{
     },
     cluster::{
         authority::CertificateStatus,
-        node::{NodeRecord, NodeState, Role, is_address},
+        node::{NodeRecord, NodeState, ROLE_LABEL, Role, is_address},
         token::{JoinCredential, TokenKey, TokenLabels, TokenRecord},
     },
     command::JoiningNode,
@@ -147,6 +147,9 @@ impl State {
         let id = joiner.id;
         let mut node = new_node_record(joiner, highest_role, self.stamp_ms);
         self.apply_join_credential(credential, &mut node);
+        if node.is_device() {
+            node.labels.insert(ROLE_LABEL.into(), Role::Device.as_str().into());
+        }
         self.nodes.insert(id, node);
         CommandOutcome::Joined { node: id, stamp_ms: self.stamp_ms }
     }

@@ -26,7 +26,8 @@ impl State {
         labels: &Labels,
     ) -> Result<Option<(String, Labels)>, String> {
         // Nodes keep their names and labels until the whole cluster is upgraded to support changes.
-        if !self.allows(kinds::DESCRIPTIONS) {
+        // A device never changes its own, because they decide which services and secrets it gets.
+        if !self.allows(kinds::DESCRIPTIONS) || node.is_device() {
             return Ok(None);
         }
         // The leader calls this function for each report from a node. This check ensures that a
