@@ -488,6 +488,7 @@ pub struct JoinAdmission {
     pub stamp_ms: u64,
     pub ca: Vec<u8>,
     pub managers: Vec<ManagerContact>,
+    pub is_device: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

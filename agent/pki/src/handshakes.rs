@@ -444,6 +444,7 @@ fn an_admission_gives_the_same_bytes_from_every_manager() {
         stamp_ms: 1_700_000_000_123,
         ca: authority.certificate().to_vec(),
         managers: Vec::new(),
+        is_device: false,
     };
     let one = node(&authority, 1, wall_ms());
     let two = node(&authority, 2, wall_ms());

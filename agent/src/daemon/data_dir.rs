@@ -52,6 +52,8 @@ pub(super) struct Identity {
     /// True while the node is originating its own cluster and the cluster's first state is not in
     /// the store yet.
     pub originating: bool,
+    /// The cluster has admitted the node as a device. That role never changes.
+    pub is_device: bool,
 }
 
 const DISK_TEST: &str = "disk-test";
@@ -92,6 +94,9 @@ struct IdentityFile {
     name: String,
     #[serde(default)]
     originating: bool,
+    /// Left out on a server, because earlier releases refuse unknown fields.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    device: bool,
 }
 
 /// The data dir. This process holds the lock on it for as long as this value exists.
@@ -152,6 +157,7 @@ impl DataDir {
             cluster_name: file.cluster_name,
             name: file.name,
             originating: file.originating,
+            is_device: file.device,
         }))
     }
 
@@ -164,9 +170,9 @@ impl DataDir {
             cluster_name: identity.cluster_name.clone(),
             name: identity.name.clone(),
             originating: identity.originating,
+            device: identity.is_device,
         };
-        let text =
-            toml::to_string(&file).expect("five plain fields always serialize as a TOML table");
+        let text = toml::to_string(&file).expect("plain fields always serialize as a TOML table");
         self.save("identity.toml", text.as_bytes())
     }
 
@@ -426,6 +432,7 @@ mod tests {
             cluster_name: "home".into(),
             name: "n\"1".into(),
             originating: true,
+            is_device: true,
         };
         dir.save_identity(&identity).expect("the disk works");
         assert_eq!(dir.identity().expect("the file is complete"), Some(identity));

@@ -72,7 +72,8 @@ pub(in crate::daemon) fn originate(
         authority.certificate(),
     )?;
     let cluster_name = config.cluster_name.clone().unwrap_or_else(|| "disco".into());
-    let identity = Identity { node, cluster, cluster_name, name, originating: true };
+    let identity =
+        Identity { node, cluster, cluster_name, name, originating: true, is_device: false };
     data_dir.save_identity(&identity)?;
     Ok(identity)
 }

@@ -243,6 +243,7 @@ impl<'a> JoinApplicant<'a> {
             cluster_name: admitted.cluster_name,
             name,
             originating: false,
+            is_device: admitted.is_device,
         };
         self.data_dir.save_identity(&identity)?;
         Ok(identity)

@@ -45,6 +45,7 @@ pub(crate) fn replica_config(
 
     Ok(replica::Config {
         node: identity.node,
+        is_device: identity.is_device,
         boot: u64::from_be_bytes(disco_pki::random_bytes()),
         name: config.name.clone().unwrap_or_else(|| identity.name.clone()),
         address: advertised,

@@ -36,6 +36,7 @@ pub struct JoinAccepted {
     /// DER.
     pub ca: Vec<u8>,
     pub managers: Vec<ManagerAddress>,
+    pub is_device: bool,
 }
 
 pub enum Answer {
@@ -116,6 +117,7 @@ fn admitted(reply: v1::JoinReply) -> JoinAccepted {
         certificate: reply.certificate,
         ca: reply.ca,
         managers,
+        is_device: reply.is_device,
     }
 }
 

@@ -33,6 +33,8 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug)]
 pub struct Config {
     pub node: NodeId,
+    /// Whether the cluster has admitted this node as a device.
+    pub is_device: bool,
     /// A random number that changes with each start of the process.
     pub boot: u64,
     pub name: String,

@@ -135,6 +135,7 @@ pub fn config(originate: bool) -> Config {
         machine_boot: None,
         random: || std::array::from_fn(|at| RandomState::new().hash_one(at) as u8),
         sign_deploy: |_, _, key, _, _| Some(key.to_vec()),
+        is_device: false,
         clients_max: CLIENTS_MAX,
         piece_bytes: disco_model::base::limits::PIECE_BYTES,
         timings: Timings::default(),

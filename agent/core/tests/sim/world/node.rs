@@ -432,6 +432,7 @@ impl Machine {
             pace: Default::default(),
             authority: Some(Authority::address()),
             on_stop: self.on_stop,
+            is_device: false,
             clients_max: if forgets { FEW_CLIENTS } else { CLIENTS_MAX },
             // Most versions and declarations then take two or three entries.
             piece_bytes: 200,

@@ -198,6 +198,7 @@ impl Api {
             certificate,
             ca: admission.ca,
             peers: to_proto::peers(admission.managers),
+            is_device: admission.is_device,
         })
     }
 }

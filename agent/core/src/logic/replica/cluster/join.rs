@@ -149,6 +149,7 @@ pub(in crate::logic::replica) fn admission(
         stamp_ms,
         ca: state.ca.clone(),
         managers: peers_in(&group, state),
+        is_device: record.is_device(),
     })
 }
 
