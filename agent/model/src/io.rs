@@ -727,6 +727,8 @@ pub struct AllowedCallers {
     /// learner). A node without Raft data knows only the managers, from the last answer to its
     /// report.
     pub nodes: Vec<(NodeId, Vec<u8>, bool)>,
+    /// Those of `nodes` that are devices, sorted.
+    pub devices: Vec<NodeId>,
     pub removed: Vec<NodeId>,
     /// The leader, to which a follower forwards requests.
     pub leader: Option<(NodeId, String)>,

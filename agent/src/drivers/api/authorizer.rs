@@ -42,6 +42,11 @@ impl Authorizer {
         self.callers.access().nodes.iter().any(|(known, _, manager)| *known == node && *manager)
     }
 
+    /// Whether a node is a device, as far as this node knows. Only managers know the devices.
+    pub(crate) fn is_device(&self, node: NodeId) -> bool {
+        self.callers.access().devices.binary_search(&node).is_ok()
+    }
+
     /// How many other nodes this node knows.
     pub(crate) fn peers(&self) -> usize {
         self.callers.access().nodes.len().saturating_sub(1)
@@ -200,11 +205,21 @@ impl Authorizer {
         self.callers.access().authorities.admins.clone()
     }
 
-    /// Accepts any node of the cluster.
+    /// Accepts any server of the cluster, but no device.
     ///
     /// # Errors
     /// `denied`, or the reason why this node does not accept the caller at all.
     pub fn node<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
+        let node = self.node_or_device(request)?;
+        if self.is_device(node) {
+            return Err(denied(format!("node {node} is a device; only servers may do this")));
+        }
+        Ok(node)
+    }
+
+    /// Accepts any node of the cluster, also a device. A device may be stolen, so the method must
+    /// limit its answer to what concerns that device.
+    pub(crate) fn node_or_device<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
         match self.check(request)?.principal {
             Principal::Node(node) => Ok(node),
             Principal::Admin | Principal::Deploy(..) | Principal::Reader => {
@@ -221,7 +236,7 @@ impl Authorizer {
         &self,
         request: &Request<T>,
     ) -> Result<(NodeId, Vec<u8>), Status> {
-        let node = self.node(request)?;
+        let node = self.node_or_device(request)?;
         let access = self.callers.access();
         let key = access.nodes.iter().find(|(id, _, _)| *id == node).map(|(_, key, _)| key.clone());
         Ok((

@@ -143,7 +143,7 @@ impl Peer for PeerService {
         &self,
         request: Request<v1::ReportRequest>,
     ) -> Result<Response<v1::ReportReply>, Status> {
-        let from = match self.0.authorizer.node(&request) {
+        let from = match self.0.authorizer.node_or_device(&request) {
             Ok(from) => from,
             // If this node is no longer a manager, its list of nodes is outdated and may lack the
             // caller. In that case, redirect the caller to the leader, which decides whether the
@@ -208,7 +208,7 @@ impl Peer for PeerService {
 
     /// Returns the caller's data. Other nodes use this to test whether they can reach this node.
     async fn echo(&self, request: Request<v1::EchoData>) -> Result<Response<v1::EchoData>, Status> {
-        self.0.authorizer.node(&request)?;
+        self.0.authorizer.node_or_device(&request)?;
         Ok(Response::new(request.into_inner()))
     }
 
@@ -236,7 +236,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Done>,
     ) -> Result<Response<Self::CallbacksStream>, Status> {
-        let from = self.0.authorizer.node(&request)?;
+        let from = self.0.authorizer.node_or_device(&request)?;
         // Allow callbacks only for a node that the leader cannot reach. Otherwise an attacker with
         // a copy of a node's key could connect from any address and receive that node's requests.
         let status = self.0.leaders_status(Principal::Node(self.0.node)).await?;
@@ -253,7 +253,7 @@ impl Peer for PeerService {
             .map(|id| Ok(v1::CallbackRequest { id: id.to_vec() }));
         let (api, (caller, _)) = (self.0.clone(), crate::drivers::api::split_caller(request));
         Ok(Response::new(logs::while_allowed(Box::pin(requests), move || {
-            api.authorizer.node(&caller).map(drop)
+            api.authorizer.node_or_device(&caller).map(drop)
         })))
     }
 

@@ -84,6 +84,7 @@ impl Replica {
         nodes.retain(|(id, _, _)| !removed.contains(id));
         AllowedCallers {
             nodes,
+            devices: self.state.devices().map(|device| device.id).collect(),
             removed,
             leader: self.leader_address(),
             authorities: self.contact.newest_authorities(
