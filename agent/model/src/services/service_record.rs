@@ -162,6 +162,9 @@ pub struct ServiceRecord {
     /// Set while the update cannot be finished because of absent nodes (kind 14).
     #[n(86)]
     pub late_update: Option<Box<LateUpdate>>,
+    /// The versions in `specs` whose placement has selected devices when it was applied (kind 14).
+    #[n(90)]
+    pub device_versions: Option<Vec<u64>>,
 }
 
 /// How the cluster knows that a service is meant to keep running.
@@ -253,6 +256,12 @@ pub enum Rollout {
 }
 
 impl ServiceRecord {
+    /// Whether the placement of `spec` selects devices, if a stored version has that placement.
+    pub fn device_decision(&self, spec: &ServiceSpec) -> Option<bool> {
+        let (version, _) = self.specs.iter().rfind(|(_, stored)| stored.is_placed_like(spec))?;
+        Some(self.device_versions.iter().flatten().any(|selected| selected == version))
+    }
+
     /// Whether a user has stopped the service, and nobody has started it since.
     pub fn is_stopped(&self) -> bool {
         matches!(self.manual_stop, Some(ManualStop::Stopping | ManualStop::Stopped))

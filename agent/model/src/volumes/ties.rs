@@ -129,6 +129,11 @@ impl ServiceSpec {
         self.placement.as_ref()?.node.as_deref()
     }
 
+    /// Whether `other` selects its nodes by the same name and the same labels.
+    pub fn is_placed_like(&self, other: &ServiceSpec) -> bool {
+        self.labels == other.labels && self.named_node() == other.named_node()
+    }
+
     /// Whether `place.on_each_node` covers this path or word, so that it ties the service to no
     /// node.
     pub fn is_on_each_node(&self, tie: &str) -> bool {

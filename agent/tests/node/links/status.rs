@@ -86,6 +86,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         is_scaled_by_script: None,
         served_ports: None,
         stop_first_version: None,
+        device_versions: None,
         first_nodes: None,
         has_strict_constraints: None,
         finished_ms: None,

@@ -160,6 +160,7 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         is_scaled_by_script: None,
         served_ports: None,
         stop_first_version: None,
+        device_versions: None,
         first_nodes: None,
         has_strict_constraints: None,
         finished_ms: None,

@@ -63,6 +63,7 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         is_scaled_by_script: None,
         served_ports: None,
         stop_first_version: None,
+        device_versions: None,
         first_nodes: None,
         has_strict_constraints: None,
         finished_ms: None,

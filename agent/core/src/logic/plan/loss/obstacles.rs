@@ -85,7 +85,7 @@ fn failover_obstacles(
     for volume in single_node_volumes {
         obstacles.extend(volume_obstacle(input, project, options, volume));
     }
-    obstacles.extend(placement_obstacle(input, spec));
+    obstacles.extend(placement_obstacle(input, service, spec));
     // Add each thing that only one node has, such as a bind mount or a device.
     for constraint in irreplaceable_constraints(input.state, service, spec) {
         obstacles.push(describe_with_remedy(input, &constraint));
@@ -147,11 +147,11 @@ fn volume_obstacle(
 
 /// Returns an obstacle if the cluster has several nodes, but only one of them is eligible for
 /// `spec`.
-fn placement_obstacle(input: &PlanInput, spec: &ServiceSpec) -> Option<String> {
+fn placement_obstacle(input: &PlanInput, service: &str, spec: &ServiceSpec) -> Option<String> {
     let state = input.state;
-    let mut eligible = state.nodes.values().filter(|node| state.is_eligible(node, spec));
+    let mut eligible = state.servers().filter(|node| state.may_run(node, service, spec));
     match (eligible.next(), eligible.next()) {
-        (Some(only), None) if state.nodes.len() > 1 => {
+        (Some(only), None) if !state.has_one_server() => {
             Some(format!("only {} may run it", only.name))
         }
         _ => None,

@@ -339,8 +339,8 @@ fn tasks_needing_new_machine(state: &State, service: &ServiceRecord) -> usize {
         return 0;
     }
     // If the service rejects some of the existing machines, it may reject a new one too.
-    let accepts_every_machine =
-        schedulable_machines(state).all(|node| state.is_eligible(node, spec));
+    let accepts_every_machine = !state.has_devices_for(&service.name, spec)
+        && schedulable_machines(state).all(|node| state.may_run(node, &service.name, spec));
     if !accepts_every_machine || is_bound_to_existing_nodes(state, service) {
         return 0;
     }
@@ -380,7 +380,7 @@ fn is_bound_to_existing_nodes(state: &State, service: &ServiceRecord) -> bool {
     placement_constraints.iter().any(|constraint| {
         // A folder that every node has is assumed to exist on a new machine too.
         let is_common_folder = constraint.kind == ConstraintKind::Folder
-            && constraint.nodes.len() >= state.nodes.len();
+            && constraint.nodes.len() >= state.servers().count();
         constraint.is_required && !is_common_folder
     })
 }

@@ -7,6 +7,7 @@
 use super::summary::Note;
 use crate::logic::state::{SecretChanges, SecretOrigin, State};
 use disco_model::{
+    cluster::node::ROLE_LABEL,
     machines::node_image::is_volunteer,
     network::open_port::{OpenPort, PortRange},
     projects::{
@@ -16,7 +17,11 @@ use disco_model::{
         project::ProjectName,
         script::{Declaration, ModuleSet},
     },
-    services::{container::contains, privileges::NodePrivilege, service::ServiceSpec},
+    services::{
+        container::contains,
+        privileges::NodePrivilege,
+        service::{Replicas, ServiceSpec},
+    },
     volumes::ties::ConstraintKind,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -429,7 +434,12 @@ pub fn ignored_nodes(
 /// If the option `place.node` of the service `name` is ignored, returns the reason for the user: no
 /// node has that name, or something else, such as a volume, binds the service to another node.
 fn why_node_is_ignored(state: &State, name: &str, spec: &ServiceSpec) -> Option<String> {
-    let matching_nodes = state.named_nodes(spec);
+    let matching_nodes = state.named_nodes(name, spec);
+    // A name that selects devices is not ignored for lack of such a node: the service waits for it.
+    let is_global = spec.replicas == Replicas::EveryNode;
+    if state.may_run_on_devices(name, spec) && (matching_nodes.is_empty() || is_global) {
+        return None;
+    }
     // A "tie" is a placement constraint in effect, with the nodes that it allows. There is no tie
     // for `place.node` if that option is ignored.
     let constraints = state.ties(name, spec);
@@ -439,6 +449,12 @@ fn why_node_is_ignored(state: &State, name: &str, spec: &ServiceSpec) -> Option<
         return None;
     }
     let Some(requested_node) = matching_nodes.first() else {
+        if state.find_node(spec.named_node()?).is_some() {
+            return Some(format!(
+                "that is a device, and the service was placed on servers; the label \
+                 {ROLE_LABEL}=device in its placement selects devices"
+            ));
+        }
         return Some(
             "no node has that name or host name; `disco node ls` lists the names".to_owned(),
         );

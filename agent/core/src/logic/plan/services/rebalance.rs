@@ -187,6 +187,7 @@ pub(super) fn most_crowded_node(
     let constraints = host_constraints(state, service);
     for node in state.nodes.values() {
         let is_suitable = state.takes_tasks(node)
+            && state.admits(node, &service.name, spec)
             && state.suits(node, spec)
             && constraints.iter().all(|it| it.nodes.contains(&node.id));
         let count = count_by_node.get(&node.id).copied().unwrap_or(0);

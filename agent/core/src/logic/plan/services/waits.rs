@@ -159,7 +159,8 @@ impl<'a> Waits<'a> {
         absent_nodes.peek()?;
         let ties = state.ties(&service.name, service.spec());
         let suits = |node: &NodeRecord| {
-            state.suits(node, service.spec())
+            state.admits(node, &service.name, service.spec())
+                && state.suits(node, service.spec())
                 && ties.iter().all(|tie| !tie.is_required || tie.nodes.contains(&node.id))
         };
         if state.nodes.values().any(|node| state.is_present(node.id) && suits(node)) {

@@ -166,21 +166,25 @@ impl HostPaths {
     /// Then all expected nodes must have joined, and each eligible node must have the files.
     fn has_arrived(&self, state: &State, path: &str, now: u64) -> bool {
         let has_files = |node| self.content(node, path, now).is_some_and(|it| it.has_files);
-        let mut every_node_specs =
-            state.services.values().map(|service| service.spec()).filter(|spec| {
-                spec.replicas == Replicas::EveryNode
-                    && spec.host_paths().any(|(mounted, _)| mounted == path)
-            });
-        state.nodes.keys().any(|node| has_files(*node))
-            && every_node_specs.all(|spec| {
-                let mut nodes = state.nodes.values().filter(|node| state.is_eligible(node, spec));
+        let mut every_node_services = state.services.values().filter(|service| {
+            let spec = service.spec();
+            spec.replicas == Replicas::EveryNode
+                && spec.host_paths().any(|(mounted, _)| mounted == path)
+        });
+        state.server_ids().any(has_files)
+            && every_node_services.all(|service| {
+                let mut nodes = state
+                    .servers()
+                    .filter(|node| state.may_run(node, &service.name, service.spec()));
                 state.awaited_nodes() == 0 && nodes.all(|node| has_files(node.id))
             })
     }
 }
 
+/// Returns the nodes that are asked. A device is not: its answer could attract or hold up a service,
+/// and the question would tell it what other services mount.
 fn online_nodes(state: &State) -> impl Iterator<Item = NodeId> {
-    state.nodes.keys().copied().filter(|node| state.is_present(*node))
+    state.server_ids().filter(|node| state.is_present(*node))
 }
 
 /// Returns the host paths that affect where this spec can run. Names of CDI devices are treated
@@ -212,7 +216,7 @@ fn all_paths(state: &State, volume_paths: VolumePaths) -> BTreeSet<&str> {
         .flat_map(|spec| paths_affecting_placement(state, spec))
         .chain(state.awaited_paths())
         .collect();
-    let hosts = state.nodes.values().flat_map(|node| &node.host);
+    let hosts = state.servers().flat_map(|node| &node.host);
     paths.extend(hosts.flat_map(|host| &host.written).map(String::as_str));
     if volume_paths == VolumePaths::Include {
         paths.extend(state.volumes().map(|(name, _)| name).filter(|name| name.starts_with('/')));
@@ -237,7 +241,7 @@ pub(in crate::logic::plan) fn decide<'a>(
     // A single node offers no choice, so ask it only if something is waiting for the answer.
     let requested_at = host_paths.pending_request_time(now);
     let size_measurement = host_paths.sizes.due_measurement(state, requested_at, now);
-    if !is_urgent && requested_at.is_none() && size_measurement.is_none() && state.nodes.len() == 1
+    if !is_urgent && requested_at.is_none() && size_measurement.is_none() && state.has_one_server()
     {
         return;
     }

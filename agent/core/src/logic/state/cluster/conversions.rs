@@ -46,6 +46,9 @@ impl State {
         if turns_on(kinds::AUTO_RESTART) {
             self.mark_older_services_long_running();
         }
+        if turns_on(kinds::DEVICES) {
+            self.decide_older_placements();
+        }
 
         // These steps run at every raise, and skip the records that are converted already.
         self.begin_history();

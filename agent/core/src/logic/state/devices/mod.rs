@@ -1,6 +1,8 @@
 //! Devices: nodes that are often off, and that may be stolen. All other nodes are *servers*.
 //! Decision 0036 has the rules that follow from these two facts.
 
+mod placement;
+
 use crate::logic::state::State;
 use disco_model::{base::ids::NodeId, cluster::node::NodeRecord};
 
@@ -10,9 +12,19 @@ impl State {
         self.nodes.values().filter(|node| !node.is_device())
     }
 
+    /// The ids of `servers`.
+    pub(crate) fn server_ids(&self) -> impl Iterator<Item = NodeId> + Clone {
+        self.servers().map(|node| node.id)
+    }
+
     /// The devices, in the order of their ids.
     pub fn devices(&self) -> impl Iterator<Item = &NodeRecord> + Clone {
         self.nodes.values().filter(|node| node.is_device())
+    }
+
+    /// Whether the cluster has a single server, whatever devices it has.
+    pub(crate) fn has_one_server(&self) -> bool {
+        self.servers().take(2).count() == 1
     }
 
     /// Whether `node` is in the cluster, and is a device.

@@ -72,9 +72,10 @@ impl State {
     ) -> PlannedBuilds {
         let with_architectures = |name: &String| {
             let full_name = project.image_name(name);
-            let users = declared.services.values().filter(|spec| uses_image(spec, &full_name));
-            let architectures =
-                users.flat_map(|spec| self.architectures_for_service(spec)).collect();
+            let users = declared.services.iter().filter(|(_, spec)| uses_image(spec, &full_name));
+            let architectures = users
+                .flat_map(|(service, spec)| self.architectures_for_service(service, spec))
+                .collect();
             (name.clone(), architectures)
         };
         // Build options apply to the whole cluster, and only its default project sets them.
@@ -87,7 +88,7 @@ impl State {
         PlannedBuilds {
             options: options.as_deref().cloned(),
             needed_architectures: local_images.iter().map(with_architectures).collect(),
-            node_architectures: self.architectures_of_nodes(&|_| true),
+            node_architectures: self.architectures_of_nodes(&|node| !node.is_device()),
             builder_architectures: builder_architectures.unwrap_or_default(),
             // If a service uses the builder image, the client must push that image even if it
             // builds nothing.
@@ -99,18 +100,23 @@ impl State {
     /// Returns the CPU architectures of the nodes on which a service may run. A node that accepts
     /// no tasks now counts only if it has one of the service's volumes, or if there is no other
     /// node.
-    fn architectures_for_service(&self, spec: &ServiceSpec) -> Architectures {
+    fn architectures_for_service(&self, service: &str, spec: &ServiceSpec) -> Architectures {
         let has_volume = |node: &NodeRecord| {
             let mut volumes = spec.stateful_mounts().filter_map(|name| self.volume(name));
             volumes.any(|volume| volume.node == node.id)
         };
+        let is_selected = |node: &NodeRecord| {
+            let is_placed_on_devices = node.is_device() || self.has_devices_for(service, spec);
+            has_labels(node, spec) && (!is_placed_on_devices || self.admits(node, service, spec))
+        };
+        // An absent device gets the image when it returns.
         let of_likely_nodes = self.architectures_of_nodes(&|node| {
-            has_labels(node, spec) && (self.takes_tasks(node) || has_volume(node))
+            is_selected(node) && (self.takes_tasks(node) || node.is_device() || has_volume(node))
         });
         if !of_likely_nodes.is_empty() {
             return of_likely_nodes;
         }
-        self.architectures_of_nodes(&|node| has_labels(node, spec))
+        self.architectures_of_nodes(&is_selected)
     }
 
     /// Returns the CPU architectures of the nodes that match `filter` and are not leaving the
@@ -250,10 +256,10 @@ impl State {
         options: &BuildOptions,
     ) -> Result<&NodeRecord, String> {
         let can_build = |node: &&NodeRecord| {
-            // A machine that a volunteer lends is not trusted to build, because the image runs on
-            // other nodes too.
+            // A device, or a machine that a volunteer lends, is not trusted to build, because the
+            // image runs on other nodes too.
             self.takes_tasks(node)
-                && !is_volunteer(node)
+                && node.is_trusted()
                 && node.architecture.as_ref() == Some(&request.architecture)
                 && options.labels.iter().all(|(key, value)| node.labels.get(key) == Some(value))
                 && options.memory.is_none_or(|required| required <= node.memory)
@@ -279,9 +285,14 @@ impl State {
         let needs: String = labels.chain(memory).collect();
         let architecture = bounded(&request.architecture, NAME_BYTES_MAX);
         let has_volunteers = self.nodes.values().any(is_volunteer);
-        let volunteer_note = if has_volunteers { " (volunteers do not build)" } else { "" };
+        let untrusted_note = match (has_volunteers, self.devices().next().is_some()) {
+            (true, true) => " (volunteers and devices do not build)",
+            (true, false) => " (volunteers do not build)",
+            (false, true) => " (devices do not build)",
+            (false, false) => "",
+        };
         format!(
-            "no ready node has the processor {architecture}{needs}{volunteer_note}; bring one \
+            "no ready node has the processor {architecture}{needs}{untrusted_note}; bring one \
              back, or change cluster.builds() or `place` of the service"
         )
     }

@@ -14,7 +14,6 @@ use disco_model::{
     base::{ids::NodeId, limits::EVENT_TEXT_BYTES_MAX},
     cluster::node::{NodeRecord, NodeState},
     command::Command,
-    machines::node_image::is_volunteer,
     network::link::TaskEndpoint,
     problem::Problem,
     services::{
@@ -22,7 +21,7 @@ use disco_model::{
             ContainerObservation, ContainerPresence, DockerObservation, DockerTarget,
             EXPOSED_PORTS_MAX, NO_TASK,
         },
-        service::{Replicas, ServiceSpec},
+        service::ServiceSpec,
     },
 };
 use std::collections::BTreeSet;
@@ -92,9 +91,9 @@ impl State {
         id: NodeId,
         reported: Option<&DockerObservation>,
     ) -> Option<Command> {
-        // Ignore machines that outsiders have contributed ("volunteers"), which are not trusted. A
+        // Ignore devices, and machines that outsiders have contributed ("volunteers"). A
         // container with the right name there could receive the connections meant for a database.
-        let node = self.nodes.get(&id).filter(|node| !is_volunteer(node))?;
+        let node = self.nodes.get(&id).filter(|node| node.is_trusted())?;
         // Older releases cannot read the command, so wait until the whole cluster is upgraded.
         if !self.allows(kinds::DOCKER) {
             return None;
@@ -205,32 +204,25 @@ impl State {
         })
     }
 
-    /// Whether a service with this `spec` may run on `node` at all. The node must have the
+    /// The part of `may_run` that depends on the `spec` alone. The node must have the
     /// service's labels, and be trusted with its secrets and data. If the service mounts Docker's
     /// socket, the node needs a Docker daemon, unless the service accepts Disco's emulation of that
     /// API, or no node with its labels has a daemon.
     pub(crate) fn is_eligible(&self, node: &NodeRecord, spec: &ServiceSpec) -> bool {
-        if !has_labels(node, spec) || !self.trusts(node, spec) {
-            return false;
-        }
-
-        // The option `place.node` names nodes. For a service with one replica per node, it excludes
-        // all others. For other services it is not checked here, because the scheduler overrides it
-        // if their data is on another node.
-        if spec.replicas == Replicas::EveryNode {
-            let named = self.named_nodes(spec);
-            if !named.is_empty() && !named.contains(&node.id) {
-                return false;
-            }
-        }
-        self.can_serve_docker_socket(node, spec)
+        has_labels(node, spec)
+            && self.trusts(node, spec)
+            && self.can_serve_docker_socket(node, spec)
     }
 
     /// Whether `node` is acceptable for a service that may mount Docker's socket. Such a service
     /// needs a node with a real Docker daemon, unless it has opted for the emulation of Docker's
     /// API that every node offers.
     fn can_serve_docker_socket(&self, node: &NodeRecord, spec: &ServiceSpec) -> bool {
-        if node.docker.is_some() || !spec.mounts_docker_socket() || spec.chooses_docker_api() {
+        if node.docker.is_some()
+            || node.is_device()
+            || !spec.mounts_docker_socket()
+            || spec.chooses_docker_api()
+        {
             return true;
         }
         // This node watches no Docker daemon. Accept it only if there is no better node, so that

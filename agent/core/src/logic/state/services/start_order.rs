@@ -55,8 +55,11 @@ impl State {
     fn is_expected_on(&self, service: &ServiceRecord, node: NodeId) -> bool {
         let spec = service.spec();
         let desired = self.desired_replicas(service) as usize;
-        let eligible =
-            || self.nodes.values().filter(|it| self.takes_tasks(it) && self.is_eligible(it, spec));
+        let eligible = || {
+            self.nodes
+                .values()
+                .filter(|it| self.takes_tasks(it) && self.may_run(it, &service.name, spec))
+        };
         if desired == 0 || !eligible().any(|it| it.id == node && !is_volunteer(it)) {
             return false;
         }

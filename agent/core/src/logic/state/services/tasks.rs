@@ -16,7 +16,7 @@ use disco_model::{
         ids::NodeId,
         limits::{EVENT_TEXT_BYTES_MAX, LISTENING_PORTS_MAX, MOUNTS_MAX, TASKS_PER_NODE_MAX},
     },
-    cluster::settings::BelowMin,
+    cluster::{node::NodeRecord, settings::BelowMin},
     event::Importance,
     projects::{deploy::DeployRecord, project::ProjectName},
     services::{
@@ -176,7 +176,10 @@ impl State {
             && service.rollout == Rollout::InProgress
             && !service.has_failed_on(task.node)
             && self.desired_replicas(service) > 0;
-        if !is_being_replaced {
+        // A device gets nothing of a version that will run elsewhere.
+        let is_excluded =
+            |node: &NodeRecord| node.is_device() && !self.admits(node, &service.name, new_spec);
+        if !is_being_replaced || self.nodes.get(&task.node).is_some_and(is_excluded) {
             return None;
         }
 
@@ -391,6 +394,10 @@ impl State {
             return refused;
         }
         let spec = &service.specs[&version];
+        if self.is_device(node) && !self.admits(&self.nodes[&node], &name, spec) {
+            let reason = format!("service `{name}` may not run on {}", self.nodes[&node].name);
+            return CommandOutcome::refused("stale", reason);
+        }
         if let Some(reason) = self.lacks_address(&name, spec) {
             return CommandOutcome::refused("limit", reason);
         }

@@ -95,6 +95,16 @@ impl State {
             let is_affected =
                 service.spec().stateful_mounts().any(|volume| moving_volumes.contains(volume));
             if is_affected
+                && self.is_device(to)
+                && !self.admits(&self.nodes[&to], &service.name, service.spec())
+            {
+                return Some(format!(
+                    "service {} may not run on the device {node_name}: first apply a placement \
+                     that selects it",
+                    service.name
+                ));
+            }
+            if is_affected
                 && let Some(constraint) =
                     self.constraint_excluding_node(&service.name, service.spec(), to)
             {

@@ -5,6 +5,7 @@
 //! the project's name, whereas users see short names without it.
 
 mod options;
+mod placement;
 mod storage;
 
 use self::{
@@ -325,6 +326,7 @@ impl ServiceComparison<'_> {
 
         // Begin with the access that the service gains, such as open ports and privileges.
         let mut notes = exposure::gained_access_notes(project, old_spec, spec, self.files);
+        notes.extend(placement::device_note(state, name, spec).map(Note::from));
         notes.extend(self.missing_secret_note(spec).map(Note::from));
         notes.extend(earlier_data_note(state, project, new_volumes).map(Note::from));
         notes.extend(self.data_notes.empty_volumes(name, new_volumes));

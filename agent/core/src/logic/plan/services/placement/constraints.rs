@@ -70,18 +70,23 @@ impl<'a> FreeCapacity<'a> {
         mut candidates: Vec<&NodeCapacity>,
     ) -> Result<NodeId, String> {
         let state = self.state;
-        let has_labels_and_architecture = |it: &&NodeCapacity| state.suits(it.node, spec);
+        let has_labels_and_architecture =
+            |it: &&NodeCapacity| state.admits(it.node, service, spec) && state.suits(it.node, spec);
+        let is_on_devices = state.has_devices_for(service, spec);
 
         // With a single node, constraints change nothing. If no node is suitable, `choose` explains
         // why.
-        if state.nodes.len() == 1 || !candidates.iter().any(has_labels_and_architecture) {
+        let has_one_node = state.has_one_server() && !is_on_devices;
+        if has_one_node || !candidates.iter().any(has_labels_and_architecture) {
             return self.choose(service, version, spec, candidates);
         }
         candidates.retain(has_labels_and_architecture);
 
         // The constraints are not known until the nodes have reported which of them have the
         // service's bind-mounted paths.
-        self.check_host_paths_are_known(service, spec, &candidates)?;
+        if !is_on_devices {
+            self.check_host_paths_are_known(service, spec, &candidates)?;
+        }
         let (required, preferences): (Vec<PlacementConstraint>, Vec<PlacementConstraint>) =
             self.constraints(service, spec).into_iter().partition(|it| it.is_required);
         // Drop the candidates that miss a requirement. `error_suffix` tells the user why they were

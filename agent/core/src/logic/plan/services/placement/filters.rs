@@ -35,7 +35,7 @@ impl<'a> FreeCapacity<'a> {
             return Err("no node is available to run tasks".into());
         }
         self.filter_by_volumes(service, spec, &mut candidates)?;
-        self.filter_by_labels_and_trust(spec, &mut candidates)?;
+        self.filter_by_labels_and_trust(service, spec, &mut candidates)?;
         self.filter_by_docker_socket(spec, &mut candidates)?;
         self.filter_by_architecture(spec, &mut candidates)?;
         self.filter_by_health(&mut candidates)?;
@@ -122,10 +122,11 @@ impl<'a> FreeCapacity<'a> {
     }
 
     /// Removes the `candidates` that lack the service's labels, or must not see its credentials or
-    /// data. The latter concerns volunteers, which are less trusted machines that are lent to the
-    /// cluster. Fails if no candidate is left.
+    /// data. The latter concerns devices, and volunteers, which are less trusted machines that are
+    /// lent to the cluster. Fails if no candidate is left.
     fn filter_by_labels_and_trust(
         &self,
+        service: &str,
         spec: &ServiceSpec,
         candidates: &mut Vec<&NodeCapacity>,
     ) -> Result<(), String> {
@@ -134,6 +135,10 @@ impl<'a> FreeCapacity<'a> {
             let labels: Vec<String> =
                 spec.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
             return Err(format!("no node has the labels {}", labels.join(", ")));
+        }
+        candidates.retain(|it| self.state.admits(it.node, service, spec));
+        if candidates.is_empty() {
+            return Err(self.state.why_no_node_is_admitted(service, spec));
         }
         // A service with `deploy` deploys a project from Git. It gets a certificate that lets it
         // change that project, which a volunteer must never see.

@@ -16,7 +16,7 @@ impl<'a> ServicePlan<'a> {
         let mut eligible: Vec<&NodeRecord> = state
             .nodes
             .values()
-            .filter(|node| state.takes_tasks(node) && state.is_eligible(node, spec))
+            .filter(|node| state.takes_tasks(node) && state.may_run(node, &self.service.name, spec))
             .collect();
         self.stop_tasks_outside(&eligible);
         self.restore_failed_nodes(capacity);

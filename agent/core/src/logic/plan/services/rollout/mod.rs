@@ -285,12 +285,24 @@ fn cleanup_command(input: &PlanInput, task: &TaskRecord) -> Option<Command> {
         return is_gone.then_some(Command::TaskForget(task.number));
     }
 
+    // A device loses a task at once when it loses the name or the label that has selected it.
+    if node.is_device()
+        && state.spec_of(task).is_some_and(|spec| !state.admits(node, &task.service, spec))
+        && !has_finished_for_good(state, task)
+    {
+        return Some(Command::TaskStop(task.number));
+    }
+
     // A lost node that is not expected back loses its tasks, except those that need something there,
     // such as a volume. So does any lost node its scheduled run, if another node suits the next one.
     let is_rescheduled = || {
         state.spec_of(task).is_some_and(|spec| {
             spec.schedule.is_some()
-                && state.nodes.values().any(|it| state.takes_tasks(it) && state.suits(it, spec))
+                && state.nodes.values().any(|it| {
+                    state.takes_tasks(it)
+                        && state.admits(it, &task.service, spec)
+                        && state.suits(it, spec)
+                })
         })
     };
     if input.is_lost_too_long(node)

@@ -37,7 +37,9 @@ impl State {
         service: &'a ServiceRecord,
     ) -> impl Iterator<Item = &'a NodeRecord> {
         let lost = self.nodes.values().filter(|node| node.state == NodeState::Lost);
-        lost.filter(|node| self.is_expected_back(node) && self.is_eligible(node, service.spec()))
+        lost.filter(|node| {
+            self.is_expected_back(node) && self.may_run(node, &service.name, service.spec())
+        })
     }
 
     /// Returns the tasks by which the service is judged. A service that runs on every node is not
@@ -76,7 +78,7 @@ impl State {
             let updated = self.updated_nodes(service);
             failed.retain(|(node, _)| {
                 self.takes_tasks(node)
-                    && self.is_eligible(node, service.spec())
+                    && self.may_run(node, &service.name, service.spec())
                     && !updated.contains(&node.id)
             });
         }
@@ -236,7 +238,7 @@ impl State {
         let spec = service.spec();
         let updated = self.updated_nodes(service);
         let needs_update = |node: &NodeRecord| match spec.replicas {
-            Replicas::EveryNode => self.is_eligible(node, spec),
+            Replicas::EveryNode => self.may_run(node, name, spec),
             _ => self.tasks.on(node.id).any(|task| task.service == name && task.should_run),
         };
         let late_nodes = service.late_nodes().filter(|(id, _)| {

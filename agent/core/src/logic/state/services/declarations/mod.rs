@@ -98,7 +98,7 @@ impl State {
             (Replicas::EveryNode, _) => self
                 .nodes
                 .values()
-                .filter(|n| self.takes_tasks(n) && self.is_eligible(n, service.spec()))
+                .filter(|n| self.takes_tasks(n) && self.may_run(n, &service.name, service.spec()))
                 .count() as u32,
             (_, Some(by_hand)) => by_hand,
             (Replicas::Range(range), None) => {
@@ -276,6 +276,7 @@ impl State {
         let record = ServiceRecord {
             name: name.to_owned(),
             version,
+            device_versions: self.may_run_on_devices(name, &spec).then(|| vec![version]),
             specs: BTreeMap::from([(version, spec.into())]),
             rollout: Rollout::InProgress,
             update_backups: backups,
@@ -392,6 +393,7 @@ impl State {
         let remembers_restart = self.allows(kinds::VERSION_HISTORY);
         let restart_keeps_files = self.allows(kinds::HAND_OVER);
         let migration = self.next_migration(name, &spec);
+        let may_run_on_devices = self.may_run_on_devices(name, &spec);
         let autoscaled_replicas = spec
             .replica_range()
             .map(|range| self.desired_replicas(service).clamp(range.min, range.max));
@@ -411,6 +413,9 @@ impl State {
         }
         service.autoscaled_replicas = autoscaled_replicas;
         service.migration = migration;
+        if may_run_on_devices {
+            service.device_versions.get_or_insert_default().push(next_version);
+        }
 
         // Remember the version that has worked, even for a restart. A restart leaves no older task
         // running, and if it fails or a change follows, the leader must not start a still older
@@ -523,6 +528,10 @@ impl State {
         needed.extend(service.late_nodes().filter_map(|(_, node)| node.old_version));
         needed.extend(service.rollback_target());
         service.specs.retain(|version, _| needed.contains(version));
+        service.device_versions.take_if(|versions| {
+            versions.retain(|version| needed.contains(version));
+            versions.is_empty()
+        });
     }
 
     /// Adds and removes links of a service, for `disco link add` and `disco link rm`. `changes`

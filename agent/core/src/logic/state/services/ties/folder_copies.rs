@@ -24,7 +24,7 @@ impl State {
         // A single node has nothing to compare, unless its copy was measured while the cluster had
         // more nodes.
         paths.retain(|path| {
-            (self.nodes.len() > 1 || self.copies_of_folder(path).values().any(Option::is_some))
+            (!self.has_one_server() || self.copies_of_folder(path).values().any(Option::is_some))
                 && !overlaps(&written, path)
         });
         paths

@@ -205,7 +205,7 @@ impl State {
         }
 
         // Omit a preference that would not narrow the choice.
-        let covers_all_nodes = nodes.len() >= self.nodes.len();
+        let covers_all_nodes = nodes.len() >= self.servers().count();
         let repeats_other_constraint = nodes_with_files == Some(nodes.as_slice());
         if covers_all_nodes || repeats_other_constraint {
             return None;
@@ -224,7 +224,7 @@ impl State {
         (path, is_writable): (&str, bool),
         report_of: PathLookup,
     ) -> Option<Vec<NodeId>> {
-        let nodes = || self.nodes.keys().copied();
+        let nodes = || self.server_ids();
         let nodes_with_files: Vec<NodeId> =
             nodes().filter(|node| report_of(*node, path).is_some_and(|it| it.has_files)).collect();
         if !nodes_with_files.is_empty() {
@@ -242,7 +242,8 @@ impl State {
         // not reported yet, or went offline after the service could write there.
         let has_no_report = |node: &NodeId| report_of(*node, path).is_none();
         let is_offline = |node: &NodeId| !self.is_present(*node);
-        let last_nodes = self.last_nodes(service);
+        let mut last_nodes = self.last_nodes(service);
+        last_nodes.retain(|node| !self.is_device(*node));
         if !last_nodes.is_empty() {
             let may_have_files =
                 |node: &NodeId| has_no_report(node) || (is_writable && is_offline(node));
@@ -276,13 +277,12 @@ impl State {
         path: &str,
         report_of: PathLookup,
     ) -> Option<Vec<NodeId>> {
-        let unreported =
-            || self.nodes.keys().copied().filter(|node| report_of(*node, path).is_none());
+        let unreported = || self.server_ids().filter(|node| report_of(*node, path).is_none());
 
         // If all nodes have reported, the folder is empty everywhere. If none has, nothing favors
         // any node.
         let unreported_count = unreported().count();
-        if unreported_count == 0 || unreported_count == self.nodes.len() {
+        if unreported_count == 0 || unreported_count == self.servers().count() {
             return None;
         }
         // Allow only the offline nodes. The online ones will report soon, and this decision is then
@@ -307,12 +307,11 @@ impl State {
         nodes_with_files: Option<&[NodeId]>,
         report_of: PathLookup,
     ) -> (ConstraintKind, Vec<NodeId>) {
-        let nodes = || self.nodes.keys().copied();
+        let nodes = || self.server_ids();
         // Find the nodes on which tasks mount the folder for writing, or did so earlier. Skip nodes
         // that lack the labels which this service requires: the user does not want it there.
         let writers: Vec<&NodeRecord> = self
-            .nodes
-            .values()
+            .servers()
             .filter(|node| has_labels(node, spec) && self.is_written_on(node, path))
             .collect();
 
@@ -352,7 +351,7 @@ impl State {
         let writer_node = writers.iter().find(|node| self.takes_tasks(node)).map(|node| node.id);
         match volume_node.or(writer_node) {
             Some(node) => vec![node],
-            None => self.nodes.keys().copied().collect(),
+            None => self.server_ids().collect(),
         }
     }
 
@@ -434,7 +433,7 @@ impl State {
         let has_folder = |spec: &ServiceSpec| {
             spec.constraining_paths(PathKind::Data).any(|(path, _)| !self.is_volume_of(spec, path))
         };
-        self.nodes.len() > 1
+        !self.has_one_server()
             && self.services.values().any(|service| {
                 service.manual_stop.is_some()
                     && project.owns(&service.name)

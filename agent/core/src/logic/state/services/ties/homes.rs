@@ -56,7 +56,11 @@ impl State {
             homes.extend(self.tasks_of(declared_name).map(|task| task.node));
         }
         homes.retain(|id| {
-            self.nodes.get(id).is_some_and(|node| !self.is_leaving(node) && has_labels(node, spec))
+            self.nodes.get(id).is_some_and(|node| {
+                // Earlier releases keep a home that `place.node` excludes.
+                let is_admitted = !self.allows(kinds::DEVICES) || self.admits(node, service, spec);
+                !self.is_leaving(node) && has_labels(node, spec) && is_admitted
+            })
         });
         homes
     }
@@ -65,11 +69,12 @@ impl State {
     /// with this spec.
     pub(super) fn oldest_node(
         &self,
+        service: &str,
         spec: &ServiceSpec,
         is_candidate: impl Fn(&NodeId) -> bool,
     ) -> Option<NodeId> {
         let candidates = self.nodes.values().filter(|node| {
-            is_candidate(&node.id) && self.takes_tasks(node) && self.is_eligible(node, spec)
+            is_candidate(&node.id) && self.takes_tasks(node) && self.may_run(node, service, spec)
         });
         candidates.min_by_key(|node| node.joined_ms).map(|node| node.id)
     }
@@ -110,7 +115,7 @@ impl State {
         }
         // Compose assumes one machine. If these services publish a port, or use the host's sockets
         // or network, prefer the oldest suitable node as that machine.
-        self.node_for_single_machine(spec, &related_specs)
+        self.node_for_single_machine(service, spec, &related_specs)
     }
 
     /// Returns the oldest node that suits `spec`, if one of the `related_specs` publishes a port,
@@ -118,6 +123,7 @@ impl State {
     /// oldest node stands in for it.
     fn node_for_single_machine(
         &self,
+        service: &str,
         spec: &ServiceSpec,
         related_specs: &[&ServiceSpec],
     ) -> Option<NodeId> {
@@ -127,7 +133,7 @@ impl State {
             return None;
         }
         let any_node = |_: &NodeId| true;
-        self.oldest_node(spec, any_node)
+        self.oldest_node(service, spec, any_node)
     }
 
     /// Whether the service has a volume or a writable bind mount whose data is on one particular
@@ -168,8 +174,8 @@ impl State {
 
         // The first placement sets the home. A later one changes it only if data or `place.node`
         // keeps the service on the new node, and never for a one-off task.
-        let is_permanent =
-            self.node_bound_data(spec).next().is_some() || self.named_nodes(spec).contains(&node);
+        let is_permanent = self.node_bound_data(spec).next().is_some()
+            || self.named_nodes(service, spec).contains(&node);
         let has_replica_folders = spec.folders_of_replicas().next().is_some();
         let is_one_off = service_of_one_off(service).is_some();
         if self.homes(service, spec).is_empty() || (is_permanent && !is_one_off) {
@@ -222,11 +228,10 @@ impl State {
         }
     }
 
-    /// Returns the initial home of a new service: the cluster's only node, if there is just one.
+    /// Returns the initial home of a new service: the cluster's only server, if there is just one.
     /// This also applies to a job that first runs after other nodes have joined.
     pub(in crate::logic::state) fn first_homes(&self) -> Option<Vec<NodeId>> {
-        (self.allows(kinds::TIES) && self.nodes.len() == 1)
-            .then(|| self.nodes.keys().copied().collect())
+        (self.allows(kinds::TIES) && self.has_one_server()).then(|| self.server_ids().collect())
     }
 
     /// Makes a service's node a hard placement constraint if `next_spec` is its first stored spec

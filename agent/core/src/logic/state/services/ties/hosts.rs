@@ -8,7 +8,6 @@ use disco_model::{
     base::{ids::NodeId, limits::NAME_BYTES_MAX},
     cluster::node::NodeRecord,
     command::Command,
-    machines::node_image::is_volunteer,
     services::service::ServiceSpec,
     volumes::host_paths::{HostRecord, PathContent},
 };
@@ -23,16 +22,26 @@ impl State {
             .then(|| Command::NodeHostname { node, name: reported.into() })
     }
 
-    /// Returns the nodes that the spec's `place.node` refers to: the node with that id or name, or
-    /// else all nodes with that host name. The host name of a volunteer's node does not count,
-    /// because its untrusted owner could choose one to attract the service.
-    pub(crate) fn named_nodes(&self, spec: &ServiceSpec) -> Vec<NodeId> {
+    /// Returns the nodes that the service's `place.node` refers to: the servers with that name, or
+    /// else the device with that id or name, if the service may run on devices.
+    pub(crate) fn named_nodes(&self, service: &str, spec: &ServiceSpec) -> Vec<NodeId> {
         let Some(name) = spec.named_node() else { return Vec::new() };
-        if let Some(node) = self.find_node(name) {
+        let mut nodes = self.servers_named(name);
+        if nodes.is_empty() && self.may_run_on_devices(service, spec) {
+            nodes.extend(self.find_node(name).map(|node| node.id));
+        }
+        nodes
+    }
+
+    /// Returns the server with this id or name, or else all servers with this host name. The host
+    /// name of an untrusted node does not count, because its owner could choose one to attract a
+    /// service.
+    pub(in crate::logic::state) fn servers_named(&self, name: &str) -> Vec<NodeId> {
+        if let Some(node) = self.find_node(name).filter(|node| !node.is_device()) {
             return vec![node.id];
         }
         let has_name = |node: &&NodeRecord| {
-            !is_volunteer(node)
+            node.is_trusted()
                 && node.host.as_ref().is_some_and(|host| host.name.eq_ignore_ascii_case(name))
         };
         self.nodes.values().filter(has_name).map(|node| node.id).collect()

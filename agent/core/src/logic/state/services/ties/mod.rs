@@ -89,10 +89,13 @@ impl State {
         if is_build || self.is_on_every_node(service, spec) {
             return ties;
         }
-        ties.extend(self.folder_ties(service, spec, report_of));
-        ties.extend(spec.cdi_devices().filter_map(|device| self.device_tie(device, report_of)));
+        // Only servers are asked what they have at a path, so each device uses what it has.
+        if !self.has_devices_for(service, spec) {
+            ties.extend(self.folder_ties(service, spec, report_of));
+            ties.extend(spec.cdi_devices().filter_map(|device| self.device_tie(device, report_of)));
+        }
 
-        let requested_nodes = self.named_nodes(spec);
+        let requested_nodes = self.named_nodes(service, spec);
         // Obey the option `place.node` only if a node of that name also has the service's data.
         if let Some(name) = spec.named_node()
             && requested_nodes.iter().any(|node| has_all_data(*node, &ties))
@@ -144,9 +147,8 @@ impl State {
         spec: &'a ServiceSpec,
         ties: &[PlacementConstraint],
     ) -> Option<&'a str> {
-        // A service on every node gets no ties to devices, so their absence means nothing.
-        let declared_spec = self.owner_of_run(service).map_or(spec, ServiceRecord::spec);
-        if declared_spec.replicas == Replicas::EveryNode {
+        // These services get no ties to CDI devices, so their absence means nothing.
+        if self.is_on_every_node(service, spec) || self.has_devices_for(service, spec) {
             return None;
         }
         spec.cdi_devices().find(|device| ties.iter().all(|tie| tie.name != *device))
@@ -238,11 +240,11 @@ impl State {
         spec: &ServiceSpec,
         has_socket: impl Fn(&NodeId) -> bool,
     ) -> Option<NodeId> {
-        if let Some(node) = self.oldest_node(spec, has_socket) {
+        if let Some(node) = self.oldest_node(service, spec, has_socket) {
             return Some(node);
         }
         if spec.is_from_compose() && self.has_firm_ties(service) {
-            return self.oldest_node(spec, |_| true);
+            return self.oldest_node(service, spec, |_| true);
         }
         None
     }

@@ -15,7 +15,6 @@ use crate::logic::{
 use disco_model::{
     base::{ids::NodeId, limits::NAME_BYTES_MAX, shell},
     cluster::node::NodeRecord,
-    machines::node_image::is_volunteer,
     projects::{
         project::ProjectName,
         scope::VersionScope,
@@ -192,7 +191,7 @@ impl State {
             return CommandOutcome::refused("limit", self.too_many_volumes());
         }
         let is_suitable = |candidate: &&NodeRecord| {
-            let is_wanted = node.map_or(!is_volunteer(candidate), |node| node == candidate.id);
+            let is_wanted = node.map_or(candidate.is_trusted(), |node| node == candidate.id);
             let has_room_for_disk = self.declared_disk(name).is_none()
                 || self.check_takes_disks(candidate.id, 1).is_ok();
             is_wanted && self.takes_tasks(candidate) && has_room_for_disk
