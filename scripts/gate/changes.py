@@ -54,6 +54,7 @@ SUBJECTS = {
         "restic containers:copied:: containers:stored:: compose/kept data/files data/restoring faults/trouble data/total-loss "
         "memprof:copies data/years data/first-import faults/random-data sim:everyday",
     ),
+    "devices": Subject("device fleet", "manual/fleet"),
     "dashboard": Subject("ui/ top/", "watch/dashboard cluster:live_services:: projects/ship"),
     "memory": Subject("memory cgroups hungry", "faults/small-server machine memprof:containers"),
     "losses": Subject("loss failover", "data/three-servers data/reboots data/reboots:short sim:losses"),
@@ -69,6 +70,7 @@ SUBJECTS = {
 OTHER_FILES = {
     r"README\.md|scripts/images/(wordpress|mariadb)/": "compose/wordpress data/first-import",
     r"docs/guides/servers\.md": "manual/examples:guides data/three-servers",
+    r"docs/guides/fleet\.md": "manual/fleet",
     r"docs/guides/": "manual/examples:guides",
     r"docs/start/server\.md": "manual/two-commands",
     r"docs/reference/disco\.d\.ts": "node:script::",

@@ -86,6 +86,7 @@ RULES: dict[str, dict[str, Rule]] = {
             then="disco up -d --yes; disco logs shop-web~before | grep db:migrate; disco exec worker get web:3000",
         ),
     },
+    "docs/guides/fleet.md": {"": Rule("elsewhere", "fleet")},
     "docs/guides/from-docker.md": {"": Rule("elsewhere", "from-docker")},
     "docs/guides/backups.md": {
         "secret set": Rule(needs=guides.running_shop, before="disco exec web sh -c 'echo order 1 >/data/orders.txt'"),
