@@ -138,6 +138,11 @@ pub enum Request {
     /// The nodes from which this node can fetch the image with this digest. Only the daemon itself
     /// may ask.
     ImageSources(Digest),
+    /// The images with this digest that the tasks of a device need, from this manager's copy of the
+    /// state. Only the daemon itself may ask.
+    DeviceImages { device: NodeId, digest: Digest },
+    /// The processor architectures of the devices. Only the daemon itself may ask.
+    DeviceArchitectures,
     /// The stacks that were moved here from this node's Docker. Only the daemon itself may ask.
     MovedStacks,
     /// The fingerprints of the cluster's projects. Only the daemon itself may ask.
@@ -336,6 +341,9 @@ pub enum Answer {
     /// The error says why the repository cannot be reached.
     RepositoryAccess(Result<Box<(SecretValue, RepositoryAccess)>, String>),
     ImageSources(ImageSources),
+    /// One entry for each name under which the device needs the image.
+    DeviceImages(Vec<DeviceImage>),
+    DeviceArchitectures(Vec<String>),
     MovedStacks(Vec<MovedStack>),
     /// `None`: no leader has sent the list.
     ProjectFingerprints(Option<Vec<u64>>),
@@ -427,6 +435,18 @@ pub struct ApplyPlan {
     /// The services of `VersionScope::only`, by their full names. `None`: the upgrade is not
     /// finished, so a `VersionScope` has no effect.
     pub chosen: Option<BTreeMap<String, super::services::service::ServiceSpec>>,
+}
+
+/// What a manager needs in order to pass an image on to a device.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeviceImage {
+    pub image: crate::services::container::Image,
+    /// The project's login for the image's registry. The device never gets it.
+    pub login: Option<SecretValue>,
+    /// A user has pushed or built the image, so no registry has it.
+    pub is_pushed: bool,
+    /// The device's processor architecture, as Rust names it.
+    pub architecture: Option<String>,
 }
 
 /// Where a node can get an image without a registry.

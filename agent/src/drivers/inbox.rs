@@ -134,6 +134,15 @@ impl ReplicaHandle {
         }
     }
 
+    /// Returns the processor architectures of the devices. The list is empty on a worker, and if
+    /// the replica cannot answer now.
+    pub(crate) async fn device_architectures(&self) -> Vec<String> {
+        match self.ask(Principal::Admin, Request::DeviceArchitectures).await {
+            Answer::DeviceArchitectures(architectures) => architectures,
+            _ => Vec::new(),
+        }
+    }
+
     /// Sends an input to the replica (this node's cluster logic), and waits for its answer. `input`
     /// builds it from the ticket that identifies the request. The answer is `Busy` if too many
     /// requests are waiting, and `Unavailable` if the node is stopping.

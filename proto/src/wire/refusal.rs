@@ -126,6 +126,8 @@ pub fn into_status(answer: Answer) -> Status {
         | Answer::ScriptSecret(_)
         | Answer::RepositorySecret(_)
         | Answer::RepositoryAccess(_)
+        | Answer::DeviceImages(_)
+        | Answer::DeviceArchitectures(_)
         | Answer::MovedStacks(_)
         | Answer::ProjectFingerprints(_)
         | Answer::ImageSources(_) => {

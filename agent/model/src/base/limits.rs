@@ -615,5 +615,9 @@ pub const DELETED_UPLOAD_BYTES_MAX: u64 = LOCAL_FILES_BYTES_MAX;
 pub const IMAGE_SOURCES_MAX: usize = 8;
 /// Maximum number of image files that a node sends to other nodes at the same time.
 pub const IMAGE_FILES_SENT_MAX: usize = 6;
+/// Maximum number of image files that a manager sends to devices at the same time, in total and to
+/// one device. Further devices wait for their turn.
+pub const DEVICE_IMAGE_FILES_SENT_MAX: usize = 32;
+pub const IMAGE_FILES_SENT_PER_DEVICE_MAX: usize = 4;
 /// Maximum number of files in an image archive.
 pub const IMAGE_ARCHIVE_FILES_MAX: usize = 10_000;

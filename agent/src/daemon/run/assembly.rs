@@ -143,7 +143,7 @@ pub(super) fn start_node(
     );
     let callers =
         CallerVerifier::new(identity.cluster, keys.trust.clone(), syscall::effective_uid());
-    let images = open_images(&config, &data_dir, &handle, &peers)?;
+    let images = open_images(&config, &data_dir, &identity, &handle, &peers)?;
     let runtime =
         runtime(&data_dir, &identity, &advertised, &config, images.clone(), &spawner, &handle)?;
     let process_setup = links::ProcessSetup {
@@ -376,6 +376,7 @@ fn store_or_damage(
 fn open_images(
     config: &Config,
     data_dir: &DataDir,
+    identity: &Identity,
     handle: &ReplicaHandle,
     peers: &Peers,
 ) -> Result<Arc<Images>, RunError> {
@@ -390,7 +391,11 @@ fn open_images(
         mirrors,
     };
     // To fetch from other nodes, the store needs the cluster's state and connections to them.
-    let neighbours = images::Neighbours { replica: handle.clone(), peers: peers.clone() };
+    let neighbours = images::Neighbours {
+        replica: handle.clone(),
+        peers: peers.clone(),
+        is_device: identity.is_device,
+    };
     Images::open_with_peers(setting, Some(neighbours))
         .map_err(|error| RunError::System("make the folder for images", error))
 }

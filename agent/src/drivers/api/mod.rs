@@ -84,6 +84,7 @@ pub struct Api {
     tunnels: Arc<smol::lock::Semaphore>,
     /// Limits how many image files are sent at once.
     image_files: Arc<smol::lock::Semaphore>,
+    device_downloads: images::devices::Downloads,
     /// Locked while this node receives a snapshot, a program or a backup to restore. Each needs
     /// megabytes of memory, so the node receives only one at a time.
     large_upload_lock: Mutex<()>,
@@ -154,6 +155,7 @@ impl Api {
             docker,
             tunnels: Arc::new(smol::lock::Semaphore::new(TUNNELS_MAX)),
             image_files: Arc::new(smol::lock::Semaphore::new(IMAGE_FILES_SENT_MAX)),
+            device_downloads: Default::default(),
             large_upload_lock: Mutex::new(()),
             // Rate limits for join requests.
             throttle: Throttle::default(),

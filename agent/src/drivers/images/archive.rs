@@ -11,10 +11,10 @@
 use super::{
     blobs::BlobStore,
     error::{ImageStoreError, cannot},
-    manifest::{Blob, IndexEntry, Manifest, bundle, is_bundle, parse},
+    manifest::{Blob, IndexEntry, Manifest, Platform, bundle, is_bundle, parse},
     name::ImageName,
     proofs::{ANY_ORIGIN, Proof},
-    record::{Document, ImageRecord},
+    record::{Document, ImageRecord, PARTS_MAX},
 };
 use disco_model::{
     base::{
@@ -35,6 +35,7 @@ use serde::Deserialize;
 use serde_json::json;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    env::consts::ARCH,
     fs::File,
     io::{self, BufRead, BufReader, Read},
 };
@@ -62,6 +63,8 @@ struct Contents {
 /// `readable` lists the stored images whose files the sender may reuse without sending them; `None`
 /// allows all. This keeps a project from obtaining another project's files by naming their digests.
 ///
+/// Without `joins`, the archive's images for the `architectures` of devices are kept too.
+///
 /// # Errors
 /// The archive has no such image, or it cannot be read or stored.
 pub(super) fn read(
@@ -70,6 +73,7 @@ pub(super) fn read(
     image_name: Option<&str>,
     joins: Option<&[Digest]>,
     readable: Option<&[Digest]>,
+    architectures: &[String],
 ) -> Result<Digest, ImageStoreError> {
     let read_error = |error| cannot("read the archive")(error);
     let mut tar = Tar::new(inflate(from).map_err(read_error)?);
@@ -105,7 +109,10 @@ pub(super) fn read(
         contents.check_sender_may_use_all_blobs(store, digest)?;
     }
 
-    let digest = joins.map_or(Ok(digest), |others| join(store, digest, others))?;
+    let digest = match joins {
+        Some(others) => join(store, digest, others)?,
+        None => contents.bundle_for_devices(store, digest, architectures)?.unwrap_or(digest),
+    };
     let record = store.parse_and_store_record(&digest)?;
     if let Some(layer) = record.files().find(|layer| !store.has(layer)) {
         return Err(lacks(&layer.digest));
@@ -322,6 +329,41 @@ impl Contents {
             }
         }
         Ok(())
+    }
+
+    /// Makes a bundle of the parts of `image` for this node and for the `architectures` of devices,
+    /// and returns its digest. Returns `None` if the archive has no part that only devices need.
+    fn bundle_for_devices(
+        &self,
+        store: &BlobStore,
+        image: Digest,
+        architectures: &[String],
+    ) -> Result<Option<Digest>, ImageStoreError> {
+        let others = architectures.iter().map(String::as_str).filter(|it| *it != ARCH);
+        if others.clone().next().is_none() {
+            return Ok(None);
+        }
+        let part_for = |architecture: &str| {
+            let (platform, allows_any_platform) = (Platform::of(architecture), false);
+            let mut read = |document| store.document(document);
+            let record =
+                ImageRecord::read_for(platform, image, allows_any_platform, &mut read).ok()?;
+            // An index often lists platforms whose files the archive lacks.
+            let is_complete =
+                record.files().all(|it| store.has(it) && self.sender_may_use(&it.digest));
+            if is_complete { record.manifests.into_iter().next() } else { None }
+        };
+        let parts: BTreeMap<String, Blob> =
+            [ARCH].into_iter().chain(others).filter_map(part_for).take(PARTS_MAX).collect();
+        if parts.keys().all(|architecture| architecture == ARCH) {
+            return Ok(None);
+        }
+        if self.permitted.is_some() {
+            for manifest in parts.values() {
+                self.check_sender_may_use_all_blobs(store, manifest.digest)?;
+            }
+        }
+        Ok(Some(store.add(bundle(&parts).as_bytes()).map_err(ImageStoreError::Disk)?.digest))
     }
 
     /// Returns the blob of the archive's file `name`, following up to `LINKS_MAX` links.

@@ -90,6 +90,15 @@ impl BlobStore {
         fs::metadata(self.path(&blob.digest)).is_ok_and(|about| about.len() == blob.bytes)
     }
 
+    /// Returns how many bytes of the blob have yet to be stored. An unfinished download counts.
+    pub(super) fn missing_bytes(&self, blob: &Blob) -> u64 {
+        if self.has(blob) {
+            return 0;
+        }
+        let part = fs::metadata(self.path(&blob.digest).with_extension(PART));
+        blob.bytes.saturating_sub(part.map_or(0, |part| part.len()))
+    }
+
     /// Reads a small blob; `None` if it is not here or damaged.
     pub(super) fn read(&self, digest: &Digest, bytes_max: usize) -> Option<Vec<u8>> {
         plain_file::read(&self.path(digest), bytes_max as u64)
@@ -236,6 +245,14 @@ impl BlobStore {
         replace_unsynced(&self.records.join(digest.hex()), &codec::encode(&record), 0o600)
     }
 
+    /// Makes an image count as newly arrived, so that the next routine cleanup keeps it.
+    ///
+    /// # Errors
+    /// The record is missing, or cannot be changed.
+    pub(super) fn renew(&self, digest: &Digest) -> io::Result<()> {
+        File::open(self.records.join(digest.hex()))?.set_modified(SystemTime::now())
+    }
+
     /// Waits until all files of the image are on the disk.
     ///
     /// # Errors
@@ -332,6 +349,8 @@ impl BlobStore {
                 .and_then(|digest| Some((digest, self.record(&digest)?)))
             {
                 Some((digest, record)) => {
+                    // The record's own key has proofs too, even if it names no blob.
+                    blobs.insert(digest.hex());
                     blobs.extend(record.files().map(|blob| blob.digest.hex()));
                     if is_unpacked(&digest) {
                         layers.extend(record.config.layers);

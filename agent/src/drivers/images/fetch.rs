@@ -12,11 +12,11 @@ use super::{
     blobs::{BlobStore, PartialBlob},
     error::{ImageStoreError, cannot},
     http::HttpError,
-    manifest::Blob,
+    manifest::{Blob, Platform},
     name::ImageName,
     order::{FetchOrder, FetchReport, FetchWork, RegistryLogin, ResolveError, TagQuery},
     proofs::{Proof, registry_of},
-    record::{Document, ImageRecord, config_of, platforms_of},
+    record::{Document, ImageRecord, config_of, platforms_of, record_key},
     registry::Registry,
     retries::RetryBudget,
     unpacking::{UNPACKED_SIZE_FACTOR, provide},
@@ -159,9 +159,9 @@ impl Job {
     fn run(self, work: FetchWork) -> Result<FetchReport, ImageStoreError> {
         match work {
             FetchWork::LookUp(queries) => Ok(FetchReport::LookedUp(self.look_up_all(&queries))),
-            FetchWork::Fetch { name, digest, login } => {
+            FetchWork::Fetch { name, digest, login, architecture } => {
                 self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
-                    job.fetch(registry, digest).map(|()| FetchReport::Done)
+                    job.fetch(registry, digest, architecture.as_deref()).map(|()| FetchReport::Done)
                 })
             }
             // Read the volumes and the port that the image declares, without fetching its layers.
@@ -180,16 +180,20 @@ impl Job {
             // Import an archive from standard input, and report its image's digest.
             // `other_platforms` are builds for other CPUs, with which it forms one multi-platform
             // image. The archive may omit blobs that `reusable_images` already have.
-            FetchWork::Import { name, joins: other_platforms, readable: reusable_images } => {
-                archive::read(
-                    io::stdin().lock(),
-                    &self.store,
-                    name.as_deref(),
-                    other_platforms.as_deref(),
-                    reusable_images.as_deref(),
-                )
-                .map(FetchReport::Resolved)
-            }
+            FetchWork::Import {
+                name,
+                joins: other_platforms,
+                readable: reusable_images,
+                architectures,
+            } => archive::read(
+                io::stdin().lock(),
+                &self.store,
+                name.as_deref(),
+                other_platforms.as_deref(),
+                reusable_images.as_deref(),
+                &architectures,
+            )
+            .map(FetchReport::Resolved),
             // The daemon has copied an image's manifest and configuration from another node. Parse
             // them, and store the result.
             FetchWork::Read { digest } => {
@@ -323,12 +327,30 @@ impl Job {
     }
 
     /// Downloads the image `digest` from `registry` into the local store, several layers at a time,
-    /// and records that this repository has the image.
-    fn fetch(&self, registry: Registry, digest: Digest) -> Result<(), ImageStoreError> {
+    /// and records that this repository has the image. `architecture` selects another one than this
+    /// node's.
+    fn fetch(
+        &self,
+        registry: Registry,
+        digest: Digest,
+        architecture: Option<&str>,
+    ) -> Result<(), ImageStoreError> {
         let registry = Arc::new(registry);
-        let record =
-            ImageRecord::read(digest, |document| self.proven_document(&registry, document))?;
-        self.store.write_record(&digest, &record).map_err(ImageStoreError::Disk)?;
+        let mut read = |document| self.proven_document(&registry, document);
+        let (key, record) = match architecture {
+            None => (digest, ImageRecord::read(digest, read)?),
+            Some(other) => {
+                let allows_any_platform = false;
+                let record = ImageRecord::read_for(
+                    Platform::of(other),
+                    digest,
+                    allows_any_platform,
+                    &mut read,
+                )?;
+                (record_key(digest, other), record)
+            }
+        };
+        self.store.write_record(&key, &record).map_err(ImageStoreError::Disk)?;
 
         // Reuse a stored blob only if this repository is known to have it. Otherwise, knowing a
         // private layer's digest would be enough to read it.
@@ -342,14 +364,13 @@ impl Job {
         }
 
         let total = missing.iter().map(|blob| blob.bytes).sum();
-        let not_stored = missing.iter().filter(|blob| !self.store.has(blob));
-        self.store.check_space(not_stored.map(|blob| blob.bytes).sum())?;
+        self.store.check_space(missing.iter().map(|blob| self.store.missing_bytes(blob)).sum())?;
         self.daemon.total.store(total, Ordering::Relaxed);
         self.daemon.done.store(0, Ordering::Relaxed);
         syscall::give_back_memory();
 
         self.download_blobs(&registry, missing)?;
-        self.store.record_origin_has_image(&digest, &registry.origin).map_err(ImageStoreError::Disk)
+        self.store.record_origin_has_image(&key, &registry.origin).map_err(ImageStoreError::Disk)
     }
 
     /// Downloads the `missing` blobs from `registry` on several threads. Returns at the first

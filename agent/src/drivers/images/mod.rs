@@ -36,17 +36,16 @@ pub use manifest::Blob;
 pub(crate) use metadata::ImageMetadata;
 pub use name::ImageName;
 pub(crate) use name::mirror;
-pub(crate) use neighbours::Neighbours;
+pub(crate) use neighbours::{Neighbours, needs_manager};
 pub use order::RegistryLogin;
 pub(crate) use order::{ResolveError, TagQuery};
-pub(crate) use proofs::ANY_ORIGIN;
+pub(crate) use proofs::{ANY_ORIGIN, origin_of};
 pub use pushed_images::NewImage;
 
 use self::{
     blobs::BlobStore,
     child::FetchChild,
     order::{FetchOrder, FetchReport, FetchWork},
-    proofs::origin_of,
     pushed_images::PushedImages,
     record::ImageRecord,
 };
@@ -155,6 +154,7 @@ pub struct Images {
     /// store without a cluster.
     neighbours: Option<Neighbours>,
     pushed: PushedImages,
+    for_devices: neighbours::FetchesForDevices,
     /// Locked while an image is being imported from an archive.
     importing: AsyncMutex<()>,
     /// The time since which at least one download or import has been running without a break. A
@@ -210,6 +210,7 @@ impl Images {
             transfer_permits: permits,
             neighbours,
             pushed: Default::default(),
+            for_devices: Default::default(),
             importing: Default::default(),
             arriving_since: Default::default(),
             room: space_requests,
@@ -353,7 +354,7 @@ impl Images {
             return Ok(record.config);
         }
 
-        let work = FetchWork::Fetch { name: image.name.clone(), digest, login };
+        let work = FetchWork::Fetch { name: image.name.clone(), digest, login, architecture: None };
 
         // This runs under the image's lock. Check again, because another caller may have fetched
         // the image meanwhile.
@@ -364,7 +365,9 @@ impl Images {
                     transfer.percent.store(percent, Ordering::Relaxed);
                     progress(percent);
                 };
-                if !self.copy_from_any(image, digest, origin, &progress).await? {
+                if let Some(neighbours) = self.neighbours.as_ref().filter(|it| it.is_device) {
+                    self.fetch_on_device(neighbours, digest, origin, work, &progress).await?;
+                } else if !self.copy_from_any(image, digest, origin, &progress).await? {
                     // An image that a project has built is in no registry.
                     if owner(&image.name).is_some() {
                         return Err(format!(
@@ -638,7 +641,9 @@ impl Images {
         archive: OwnedFd,
         name: Option<String>,
     ) -> Result<Digest, ImageStoreError> {
-        self.import_with(archive, FetchWork::Import { name, joins: None, readable: None }).await
+        let work =
+            FetchWork::Import { name, joins: None, readable: None, architectures: Vec::new() };
+        self.import_with(archive, work).await
     }
 
     async fn import_with(

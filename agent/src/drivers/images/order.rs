@@ -87,6 +87,9 @@ pub enum FetchWork {
         digest: Digest,
         #[n(2)]
         login: Option<RegistryLogin>,
+        /// Fetch the image for a device with this architecture, which is not this node's.
+        #[n(3)]
+        architecture: Option<String>,
     },
     /// Pass layers to the runner, which unpacks them. The answer is `Done`.
     #[n(2)]
@@ -117,6 +120,9 @@ pub enum FetchWork {
         /// The stored images whose files the new one may use without sending them. `None`: all.
         #[n(2)]
         readable: Option<Vec<Digest>>,
+        /// The architectures of devices. If the archive has images for them, these are kept too.
+        #[n(3)]
+        architectures: Vec<String>,
     },
     /// Parse the documents that describe an image, and store the image's record. The documents must
     /// already be in the store. The answer is `Done`.

@@ -68,8 +68,8 @@ impl Images {
 }
 
 impl Neighbours {
-    /// Returns the platforms, such as `linux/amd64`, of all other nodes that are not lost. Returns
-    /// `None` if any of them does not answer.
+    /// Returns the platforms, such as `linux/amd64`, of all devices, and of the other servers that
+    /// are not lost. Returns `None` if any of them is unknown.
     async fn platforms(&self) -> Option<Vec<String>> {
         let read = Request::Read { stale: true, query: Query::Facts };
         let Answer::Read { view: QueryResult::Status(status), .. } =
@@ -77,10 +77,11 @@ impl Neighbours {
         else {
             return None;
         };
+        let (devices, servers): (Vec<_>, Vec<_>) =
+            status.nodes.iter().partition(|it| it.is_device());
         let mut requests = Vec::new();
-        for node in status
-            .nodes
-            .iter()
+        for node in servers
+            .into_iter()
             .filter(|node| node.id != status.answered_by && node.state != NodeState::Lost)
         {
             let peers = self.peers.clone();
@@ -91,6 +92,9 @@ impl Neighbours {
             }));
         }
         let mut platforms = Vec::new();
+        for device in devices {
+            platforms.push(Platform::of(device.architecture.as_ref()?).to_string());
+        }
         for reply in requests {
             platforms.push(Platform::of(&reply.await?).to_string());
         }

@@ -25,7 +25,7 @@ const SOUND_BYTES_MIN: u64 = 1 << 20;
 pub(crate) const ANY_ORIGIN: &str = "";
 
 /// The repository of an image name, like `ghcr.io/acme/app`, or `ANY_ORIGIN` if it has none.
-pub(super) fn origin_of(name: &str) -> String {
+pub(crate) fn origin_of(name: &str) -> String {
     match name.parse::<ImageName>() {
         Ok(parsed) if owner(name).is_none() => parsed.origin(),
         _ => ANY_ORIGIN.into(),

@@ -167,7 +167,7 @@ fn a_damaged_archive_gives_a_complete_image_or_none() {
     let is_image = |archive: &[u8]| {
         let folder = tempfile::tempdir().unwrap();
         let store = BlobStore::open(folder.path()).unwrap();
-        archive::read(archive, &store, Some("app:1"), None, None)
+        archive::read(archive, &store, Some("app:1"), None, None, &[])
             .inspect(|digest| assert!(store.complete(digest).is_some()))
             .is_ok()
     };

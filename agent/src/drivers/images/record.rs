@@ -9,8 +9,9 @@ use disco_model::{
     base::digest::Digest,
     services::{container::ImageConfig, service::is_name},
 };
+use disco_os::digest::digest_of;
 use minicbor::{Decode, Encode};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, env::consts::ARCH};
 
 /// An index may name another index instead of a manifest. This is the maximum length of such a
 /// chain, including the manifest at its end.
@@ -104,11 +105,20 @@ impl ImageRecord {
     /// for this node's architecture. With `allows_any_platform`, falls back to another
     /// architecture. `read` loads and verifies one document.
     pub(super) fn read_one(
+        digest: Digest,
+        allows_any_platform: bool,
+        read: &mut dyn FnMut(Document) -> Result<Vec<u8>, ImageStoreError>,
+    ) -> Result<ImageRecord, ImageStoreError> {
+        ImageRecord::read_for(Platform::here(), digest, allows_any_platform, read)
+    }
+
+    /// Like [`ImageRecord::read_one`], for a node with this `platform`.
+    pub(super) fn read_for(
+        platform: Platform,
         mut digest: Digest,
         allows_any_platform: bool,
         read: &mut dyn FnMut(Document) -> Result<Vec<u8>, ImageStoreError>,
     ) -> Result<ImageRecord, ImageStoreError> {
-        let platform = Platform::here();
         let mut documents = Vec::new();
 
         for _ in 0..MANIFESTS_MAX {
@@ -194,6 +204,17 @@ impl ImageRecord {
             .map(|index| digests[index])
             .collect();
         self
+    }
+}
+
+/// Returns the key under which a node stores the record of a registry's image for `architecture`.
+/// That is the image's digest for the node's own architecture. A manager also stores images for the
+/// other architectures of devices.
+pub(super) fn record_key(digest: Digest, architecture: &str) -> Digest {
+    if architecture == ARCH {
+        digest
+    } else {
+        digest_of(format!("{digest} for {architecture}").as_bytes())
     }
 }
 

@@ -7,8 +7,22 @@ use super::{Peers, keeping};
 use disco_model::base::{digest::Digest, ids::NodeId};
 use disco_pki::ExpectedServer;
 use futures_lite::{Stream, StreamExt};
-use proto::{Channel, v1};
-use tonic::Status;
+use proto::{
+    Channel, v1,
+    wire::refusal::{code_of, refuse},
+    with_timeout,
+};
+use std::time::Duration;
+use tonic::{Response, Status};
+
+/// The most bytes of a file in one compressed piece. Each piece is compressed by itself, so a
+/// download can resume at any offset, and the sender keeps no compressor between two pieces.
+pub(crate) const COMPRESSED_PIECE_BYTES: usize = 128 * 1024;
+/// A download fails if the other node sends nothing for this long. A device may have a thin link.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
+const DEVICE_SILENCE_MAX: Duration = Duration::from_secs(60);
+/// How long a device waits before it asks a busy manager again.
+const BUSY_PAUSE: Duration = Duration::from_secs(2);
 
 /// A node that may have an image.
 #[derive(Clone)]
@@ -20,6 +34,7 @@ pub struct ImageSource {
     pub(crate) origin: String,
     /// If set, the node must not ask other nodes for the image.
     only_here: bool,
+    is_for_device: bool,
     channel: Channel,
 }
 
@@ -29,7 +44,8 @@ pub struct ImageDocuments {
     /// The digests and sizes of the image's index, manifest and configuration. Empty if the node
     /// cannot get the image.
     pub documents: Vec<(Digest, u64)>,
-    /// Whether a user has pushed the image, in which case no registry has it.
+    /// Whether a user has pushed the image, in which case no registry has it. For a device, this is
+    /// also set if the registry takes a login.
     pub is_pushed: bool,
 }
 
@@ -51,8 +67,16 @@ impl Peers {
             image,
             origin: origin.to_owned(),
             only_here,
+            is_for_device: false,
             channel: self.channel(address, ExpectedServer::Node(node)),
         }
+    }
+
+    /// Returns the manager to which this node has last sent a report, and the address that it used.
+    pub(crate) fn last_report_target(&self) -> Option<(NodeId, String)> {
+        let last = self.0.report_channel.lock().expect("no code that holds this lock can panic");
+        let (target, _) = last.as_ref().filter(|(target, _)| target.known)?;
+        Some((target.way.node?, target.way.address.clone()))
     }
 
     /// Makes a manager copy an image from another node. `from` is that node's id and address. The
@@ -77,12 +101,26 @@ impl Peers {
 }
 
 impl ImageSource {
+    /// Makes the calls wait while the node is busy, because a device has no other source.
+    pub(crate) fn for_device(self) -> ImageSource {
+        ImageSource { is_for_device: true, ..self }
+    }
+
+    /// How long the node may send nothing.
+    pub(crate) fn silence_max(&self) -> Duration {
+        if self.is_for_device { DEVICE_SILENCE_MAX } else { SILENCE_MAX }
+    }
+
     /// Asks the node for the digests and sizes of the image's JSON documents.
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
     pub async fn documents(&self) -> Result<ImageDocuments, Status> {
-        let reply = self.channel.peer_client().image_documents(self.query()).await?.into_inner();
+        let ask = || {
+            let (mut client, query) = (self.channel.peer_client(), self.query());
+            async move { client.image_documents(query).await }
+        };
+        let reply = self.call(ask).await?;
         let parse_entry = |file: v1::FileInfo| Some((Digest::read(&file.digest)?, file.bytes));
         Ok(ImageDocuments {
             documents: reply.documents.into_iter().filter_map(parse_entry).collect(),
@@ -105,8 +143,30 @@ impl ImageSource {
             digest: file.bytes().to_vec(),
             offset,
         };
-        let pieces = self.channel.peer_client().image_file(request).await?.into_inner();
-        Ok(keeping(self.channel.clone(), pieces).map(|piece| piece.map(|piece| piece.data)))
+        let ask = || {
+            let (mut client, request) = (self.channel.peer_client(), request.clone());
+            async move { client.image_file(request).await }
+        };
+        let pieces = self.call(ask).await?;
+        Ok(keeping(self.channel.clone(), pieces).map(|piece| piece.and_then(content_of)))
+    }
+
+    /// Makes the call `ask`. A device repeats it for as long as the node is busy.
+    async fn call<T, F>(&self, ask: impl Fn() -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        if !self.is_for_device {
+            return ask().await.map(Response::into_inner);
+        }
+        loop {
+            match with_timeout(DEVICE_SILENCE_MAX, ask()).await {
+                None => return Err(refuse("unavailable", "it does not answer")),
+                Some(Err(status)) if code_of(&status) == "busy" => {}
+                Some(answer) => return answer.map(Response::into_inner),
+            }
+            async_io::Timer::after(BUSY_PAUSE).await;
+        }
     }
 
     fn query(&self) -> v1::ImageQuery {
@@ -116,4 +176,12 @@ impl ImageSource {
             origin: self.origin.clone(),
         }
     }
+}
+
+fn content_of(piece: v1::FilePiece) -> Result<Vec<u8>, Status> {
+    if !piece.is_compressed {
+        return Ok(piece.data);
+    }
+    zstd::bulk::decompress(&piece.data, COMPRESSED_PIECE_BYTES)
+        .map_err(|error| refuse("invalid", format!("it sent a malformed piece: {error}")))
 }

@@ -16,6 +16,7 @@ mod seeds;
 mod snapshot;
 mod visit;
 
+pub(crate) use images::COMPRESSED_PIECE_BYTES;
 pub use images::{ImageDocuments, ImageSource};
 
 use self::{link::PeerLink, visit::ReportTarget};

@@ -404,8 +404,13 @@ impl Peer for PeerService {
         &self,
         request: Request<v1::ImageQuery>,
     ) -> Result<Response<v1::ImageDocumentsReply>, Status> {
-        self.0.authorizer.node(&request)?;
-        images::documents(&self.0, request.into_inner()).await.map(Response::new)
+        let node = self.0.authorizer.node_or_device(&request)?;
+        let reply = if self.0.authorizer.is_device(node) {
+            images::devices::documents(&self.0, node, request.into_inner()).await
+        } else {
+            images::documents(&self.0, request.into_inner()).await
+        };
+        reply.map(Response::new)
     }
 
     type ImageFileStream = logs::Replies<v1::FilePiece>;
@@ -414,11 +419,16 @@ impl Peer for PeerService {
         &self,
         request: Request<v1::ImageFileRequest>,
     ) -> Result<Response<Self::ImageFileStream>, Status> {
-        self.0.authorizer.node(&request)?;
+        let node = self.0.authorizer.node_or_device(&request)?;
         let api = self.0.clone();
         let (caller, query) = crate::drivers::api::split_caller(request);
-        let allowed = move || api.authorizer.node(&caller).map(drop);
-        Ok(Response::new(logs::while_allowed(images::file(&self.0, query).await?, allowed)))
+        let allowed = move || api.authorizer.node_or_device(&caller).map(drop);
+        let pieces = if self.0.authorizer.is_device(node) {
+            images::devices::file(&self.0, node, query).await?
+        } else {
+            images::file(&self.0, query).await?
+        };
+        Ok(Response::new(logs::while_allowed(pieces, allowed)))
     }
 
     type CopyImageStream = logs::Replies<v1::CopyProgress>;

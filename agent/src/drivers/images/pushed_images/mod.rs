@@ -73,9 +73,12 @@ impl Images {
         let _lock = self.importing.lock().await;
         // The image's digest is not known yet, so protect all new files during the import.
         let _cleanup_protection = self.protect_arriving_files();
-        let digest = self
-            .import_with(archive, FetchWork::Import { name: Some(name), joins, readable })
-            .await?;
+        let architectures = match &self.neighbours {
+            Some(neighbours) => neighbours.replica.device_architectures().await,
+            None => Vec::new(),
+        };
+        let work = FetchWork::Import { name: Some(name), joins, readable, architectures };
+        let digest = self.import_with(archive, work).await?;
         // Now the digest is known, so protect just this image. This guard goes into the result, and
         // so outlasts the one above.
         let transfer = self.transfer(digest);

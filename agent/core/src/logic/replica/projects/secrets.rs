@@ -29,7 +29,7 @@ impl Replica {
     pub(in crate::logic::replica) fn orders_without_tables(&self, node: NodeId) -> NodeOrders {
         let mut tasks = self.state.orders_of(node);
         let next_images = self.state.next_images_of(node);
-        let needed = self.state.secrets_for(&tasks, &next_images);
+        let needed = self.state.secrets_for(node, &tasks, &next_images);
         let mut secrets = needed
             .filter_map(|(key, record)| {
                 Some((key.clone(), open_secret(key, record, &self.state, &self.config)?))
@@ -49,7 +49,7 @@ impl Replica {
 
     /// Returns the images that the node should fetch in advance, each with its registry login:
     /// those of services that are about to run there, or that would fail over to it. Returns `None`
-    /// if there are none.
+    /// if there are none. A device gets no login.
     fn upcoming_images(&self, node: NodeId) -> Option<Vec<(Image, Option<SecretValue>)>> {
         let mut images = Vec::new();
         let for_failover = self.state.standby_services(self.state.nodes.get(&node)?);
@@ -57,14 +57,22 @@ impl Replica {
             let Some(container) = &service.spec().container else { continue };
             if images.iter().all(|(image, _)| *image != container.image) {
                 let project = ProjectName::from_full_name(&service.name);
-                let login = self.registry_login(&project, container.image.registry());
+                let login = if self.state.is_device(node) {
+                    None
+                } else {
+                    self.registry_login(&project, container.image.registry())
+                };
                 images.push((container.image.clone(), login));
             }
         }
         (!images.is_empty()).then_some(images)
     }
 
-    fn registry_login(&self, project: &ProjectName, host: &str) -> Option<SecretValue> {
+    pub(in crate::logic::replica) fn registry_login(
+        &self,
+        project: &ProjectName,
+        host: &str,
+    ) -> Option<SecretValue> {
         let (key, record) = secret::login(self.state.secrets.as_ref()?, project, host)?;
         open_secret(key, record, &self.state, &self.config)
     }

@@ -170,6 +170,12 @@ impl Replica {
             (Request::ImageSources(digest), Principal::Admin) => {
                 self.handle_image_sources(ticket, digest)
             }
+            (Request::DeviceImages { device, digest }, Principal::Admin) => {
+                self.handle_device_images(ticket, device, digest)
+            }
+            (Request::DeviceArchitectures, Principal::Admin) => {
+                self.handle_device_architectures(ticket)
+            }
             (Request::ProjectFingerprints, Principal::Admin) => {
                 self.handle_project_fingerprints(ticket)
             }

@@ -15,10 +15,14 @@ use disco_model::{
         limits::IMAGE_SOURCES_MAX,
     },
     io::Effect,
-    projects::secret::SecretValue,
-    query::{Answer, ImageSources},
-    services::container::Image,
+    projects::{project::ProjectName, secret::SecretValue},
+    query::{Answer, DeviceImage, ImageSources},
+    services::{
+        container::Image,
+        image::{full_name, owner},
+    },
 };
+use std::collections::BTreeSet;
 
 #[derive(Default)]
 pub(in crate::logic::replica) struct NodeImages {
@@ -100,5 +104,33 @@ impl Replica {
         let sources =
             self.tasks.images.sources(digest, &self.state, &self.config, is_current, &self.contact);
         self.outbox.reply(ticket, Answer::ImageSources(sources));
+    }
+
+    /// Answers under which names the tasks of `device` need the image `digest`. The device gets no
+    /// other image, and its request selects neither the repository nor the login.
+    pub(in crate::logic::replica) fn handle_device_images(
+        &mut self,
+        ticket: RequestTicket,
+        device: NodeId,
+        digest: Digest,
+    ) {
+        let state = &self.state;
+        let architecture = state.nodes.get(&device).and_then(|node| node.architecture.as_ref());
+        let describe = |(service, image): (&str, Image)| DeviceImage {
+            login: self.registry_login(&ProjectName::from_full_name(service), image.registry()),
+            is_pushed: owner(&image.name).is_some() || state.is_pushed(&full_name(&image.name)),
+            architecture: architecture.cloned(),
+            image,
+        };
+        let needed = state.images_of_device(device).filter(|(_, it)| it.digest == Some(digest));
+        let images = needed.map(describe).collect();
+        self.outbox.reply(ticket, Answer::DeviceImages(images));
+    }
+
+    pub(in crate::logic::replica) fn handle_device_architectures(&mut self, ticket: RequestTicket) {
+        let distinct: BTreeSet<&String> =
+            self.state.devices().filter_map(|device| device.architecture.as_ref()).collect();
+        let architectures = distinct.into_iter().cloned().collect();
+        self.outbox.reply(ticket, Answer::DeviceArchitectures(architectures));
     }
 }

@@ -280,7 +280,7 @@ impl State {
         me: NodeId,
     ) -> Vec<&NodeRecord> {
         let mut sources = Vec::new();
-        for node in self.nodes.values() {
+        for node in self.servers() {
             let is_online = matches!(node.state, NodeState::Ready | NodeState::Draining);
             if node.id == me || !is_online {
                 continue;
@@ -295,6 +295,25 @@ impl State {
         let first = me.0 as usize % sources.len().max(1);
         sources.rotate_left(first);
         sources
+    }
+
+    /// Returns the images and uploads that a device may get, each with its service: those of its
+    /// tasks, and those that it is told to fetch in advance.
+    pub fn images_of_device(&self, device: NodeId) -> impl Iterator<Item = (&str, Image)> {
+        let of_tasks = self.tasks.on(device).flat_map(move |task| {
+            let next = self.next_image(task).and_then(|next| {
+                Some(self.services.get(&task.service)?.specs.get(&next.version)?.as_ref())
+            });
+            self.spec_of(task).into_iter().chain(next).map(|spec| (task.service.as_str(), spec))
+        });
+        let upcoming = self.upcoming_services(device).map(|it| (it.name.as_str(), it.spec()));
+        let containers = of_tasks
+            .chain(upcoming)
+            .filter_map(|(service, spec)| Some((service, spec.container.as_deref()?)));
+        containers.flat_map(|(service, container)| {
+            let images = container.file_images().chain([container.image.clone()]);
+            images.map(move |image| (service, image))
+        })
     }
 
     /// Whether `node` has the image `digest` because it runs a task with that image, or is the

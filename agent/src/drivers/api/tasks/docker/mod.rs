@@ -272,7 +272,9 @@ async fn update_image_metadata(
         // A node is likely to answer and to have the image only if the task is running there.
         // `should_run` is false once the task is being removed or its node is lost.
         let is_running = view.should_run && view.last_report.pid != 0;
-        let can_ask = is_running && !skipped_nodes.contains(&view.node);
+        let can_ask = is_running
+            && !api.authorizer.is_device(view.node)
+            && !skipped_nodes.contains(&view.node);
         let node_to_ask = can_ask.then(|| (view.node, view.node_address.clone()));
         match api.images.metadata(digest, node_to_ask).await {
             Some(metadata) => _ = images.insert(digest, Arc::new(metadata)),

@@ -19,7 +19,6 @@ use disco_model::{
         ids::{NodeId, RequestTicket},
     },
     io::Effect,
-    machines::node_image::is_volunteer,
     projects::{
         project::ProjectName,
         secret::{self, SecretValue},
@@ -133,12 +132,12 @@ impl Replica {
             }
             // The files are in a directory that may be mounted on any node. (They are the backups
             // of an earlier cluster, from which this one was restored.) So list all online nodes.
-            // Skip "volunteer" nodes, which belong to third parties and are not trusted.
+            // Skip devices, and "volunteer" nodes, which belong to third parties.
             RepositoryLocation::Mounted(_) => {
                 let candidates = state
                     .nodes
                     .values()
-                    .filter(|node| state.is_present(node.id) && !is_volunteer(node));
+                    .filter(|node| state.is_present(node.id) && node.is_trusted());
                 Ok(RepositoryAccess::Mounted(
                     candidates.map(|node| (node.id, node.address.clone())).collect(),
                     record.path_on_node(state.cluster, repository)?,
@@ -246,9 +245,13 @@ fn images_with_logins<'a>(
     state: &State,
     config: &Config,
 ) -> Vec<(Image, Option<SecretValue>)> {
+    // A device gets an image only once it has the task.
+    if state.is_device(node) {
+        return Vec::new();
+    }
     // A node that an outside volunteer runs must not get logins, because its owner could read them.
     // A move to such a node is cancelled, but that may not have happened yet, so check here too.
-    let is_trusted = state.nodes.get(&node).is_some_and(|node| !is_volunteer(node));
+    let is_trusted = state.nodes.get(&node).is_some_and(|node| node.is_trusted());
 
     let mut images = Vec::new();
     for (service, container) in containers {

@@ -6,6 +6,7 @@
 use super::{ENCRYPTION_OVERHEAD_BYTES, SecretRecord};
 use crate::logic::state::State;
 use disco_model::{
+    base::ids::NodeId,
     projects::{project::ProjectName, secret, secret::SecretName, variables::VariableUse},
     services::{
         service::ServiceSpec,
@@ -115,15 +116,19 @@ impl State {
         }
     }
 
-    /// Returns the secrets that a node needs in order to run these `tasks`, and to pull the
-    /// `images` of upcoming updates in advance.
+    /// Returns the secrets that `node` needs in order to run these `tasks`, and to pull their
+    /// images and the `images` of upcoming updates. A device gets no registry's login, because a
+    /// manager pulls its private images.
     pub(crate) fn secrets_for(
         &self,
+        node: NodeId,
         tasks: &[TaskOrder],
         images: &[NextImage],
     ) -> impl Iterator<Item = (&SecretName, &SecretRecord)> {
-        let of_tasks =
-            tasks.iter().filter(|task| task.should_run).flat_map(|task| self.secrets_of_task(task));
+        let gets_logins = !self.is_device(node);
+        let wanted = tasks.iter().filter(|task| task.should_run);
+        let of_tasks = wanted.flat_map(move |task| self.secrets_of_task(task, gets_logins));
+        let images = if gets_logins { images } else { &[] };
         let registry_logins = images.iter().filter_map(|upcoming| {
             let secrets = self.secrets.as_ref()?;
             let project = ProjectName::from_full_name(&self.tasks.get(&upcoming.task)?.service);
@@ -132,11 +137,16 @@ impl State {
         of_tasks.chain(registry_logins)
     }
 
-    /// Returns the secrets that the task's spec refers to, and the login for its image's registry.
-    fn secrets_of_task(&self, task: &TaskOrder) -> Vec<(&SecretName, &SecretRecord)> {
+    /// Returns the secrets that the task's spec refers to. `with_login` adds the login for its
+    /// image's registry.
+    fn secrets_of_task(
+        &self,
+        task: &TaskOrder,
+        with_login: bool,
+    ) -> Vec<(&SecretName, &SecretRecord)> {
         let Some(secrets) = &self.secrets else { return Vec::new() };
         let project = ProjectName::from_full_name(&task.service);
-        let container = task.spec.container.as_ref();
+        let container = if with_login { task.spec.container.as_ref() } else { None };
         let login = container
             .and_then(|container| secret::login(secrets, &project, container.image.registry()));
         let referenced = task

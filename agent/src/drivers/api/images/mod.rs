@@ -3,6 +3,8 @@
 //! A worker knows only the managers, so it always asks a manager for an image. If the manager lacks
 //! the image, the manager fetches it from another node and forwards it to the worker.
 
+pub(super) mod devices;
+
 use super::{Api, artifact::ArtifactStream, tasks::logs::Replies};
 use crate::drivers::{
     artifacts,
@@ -103,7 +105,7 @@ pub(super) async fn file(
         Duration::from_millis(ARTIFACT_FETCH_MS_MAX),
     );
     Ok(Box::pin(sending.map(|chunk| match chunk {
-        Ok(chunk) => Ok(v1::FilePiece { data: chunk.to_vec() }),
+        Ok(chunk) => Ok(v1::FilePiece { data: chunk.to_vec(), is_compressed: false }),
         Err(error) => Err(refuse("unavailable", format!("the file cannot be read: {error}"))),
     })))
 }
@@ -188,7 +190,7 @@ pub(super) fn copy(
 }
 
 fn neighbours(api: &Api) -> Neighbours {
-    Neighbours { replica: api.replica.clone(), peers: api.peers.clone() }
+    Neighbours { replica: api.replica.clone(), peers: api.peers.clone(), is_device: false }
 }
 
 fn digest(bytes: &[u8]) -> Result<Digest, Status> {

@@ -5,6 +5,11 @@
 //! repository (its *origin*), and the serving node checks that the image belongs to it.
 //! `ANY_ORIGIN` skips the check, for images that the cluster itself has chosen.
 
+mod devices;
+
+pub(super) use devices::FetchesForDevices;
+pub(crate) use devices::needs_manager;
+
 use super::{
     ANY_ORIGIN, Images, blobs::PartialBlob, error::ImageStoreError, manifest::Blob,
     order::FetchWork, record::PARTS_MAX,
@@ -35,8 +40,6 @@ use std::{
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(700);
 /// Like `DIRECT_TIMEOUT`, for nodes that may have to ask other nodes first.
 const FORWARDED_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// A download fails if the other node sends nothing for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// How long to retry if a pushed image (one that a user uploaded to the cluster) cannot be copied.
 /// The nodes that have the image might just be busy, and there is no registry to fall back on.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -51,6 +54,8 @@ const AHEAD: usize = 4;
 pub(crate) struct Neighbours {
     pub replica: ReplicaHandle,
     pub peers: Peers,
+    /// Whether this node is a device.
+    pub is_device: bool,
 }
 
 impl Neighbours {
@@ -267,24 +272,30 @@ impl Images {
         self.copy_documents(source, documents, digest).await?;
 
         let store = self.store.clone();
+        let is_device = self.neighbours.as_ref().is_some_and(|it| it.is_device);
         let missing = helpers::unblock(move || {
-            let record = store.record(&digest).ok_or("its record is missing")?;
+            let mut record = store.record(&digest).ok_or("its record is missing")?;
+            // A device passes no image on, so it needs no layers for other architectures.
+            if is_device && !record.other_layers.is_empty() {
+                record.other_layers.clear();
+                store.write_record(&digest, &record).map_err(ImageStoreError::Disk)?;
+            }
 
             // Keep the order in which the layers are unpacked, and skip duplicates.
             let mut seen = BTreeSet::new();
-            let missing: Vec<(Digest, u64)> = record
+            let missing: Vec<Blob> = record
                 .files()
                 .filter(|layer| !store.has(layer) && seen.insert(layer.digest))
-                .map(|layer| (layer.digest, layer.bytes))
+                .copied()
                 .collect();
-            store.check_space(missing.iter().map(|(_, bytes)| bytes).sum())?;
+            store.check_space(missing.iter().map(|layer| store.missing_bytes(layer)).sum())?;
             Ok::<_, ImageStoreError>(missing)
         });
         let missing = missing.await?;
 
-        let total = missing.iter().map(|(_, bytes)| bytes).sum::<u64>().max(1);
+        let total = missing.iter().map(|layer| layer.bytes).sum::<u64>().max(1);
         let completed_bytes = AtomicU64::new(0);
-        for (digest, bytes) in missing {
+        for Blob { digest, bytes } in missing {
             let report_bytes = |file_bytes: u64| {
                 let done = completed_bytes.load(Ordering::Relaxed) + file_bytes;
                 progress((u128::from(done.min(total)) * 100 / u128::from(total)) as u8);
@@ -382,7 +393,7 @@ async fn copy_some(
     });
 
     let stream_error = loop {
-        match with_timeout(SILENCE_MAX, pieces.next()).await {
+        match with_timeout(source.silence_max(), pieces.next()).await {
             None => break Some("it has stopped sending".into()),
             Some(None) => break None,
             Some(Some(Err(status))) => break Some(status.message().to_owned()),
