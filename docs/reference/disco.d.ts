@@ -641,6 +641,7 @@ interface ServiceSpec {
   /**
    * "data:/var/lib/data": a volume, which is a folder with data on one node. A service with a volume stays on that node and has at most one
    * task. An update stops the old task first.
+   * With `replicas: "every-node"`, each node has its own volume of that name.
    * "data:/logs:subpath=web/logs" mounts only that folder or file of the volume, which must exist.
    * "./site:/site:ro", "./app.conf:/etc/app.conf": a folder or file beside cluster.js, which `disco apply` uploads. Without `:ro`, it
    * becomes a volume, which gets your later edits too. Nodes on your own machine mount the path itself.

@@ -455,6 +455,9 @@ pub fn numbered(volume: &v1::Volume) -> String {
 }
 
 pub fn node_of<'a>(volume: &'a v1::Volume, status: &'a v1::Status) -> &'a str {
+    if !volume.removed_device.is_empty() {
+        return "a removed device";
+    }
     if is_detached(volume) { "-" } else { name_of(&volume.node, &status.nodes) }
 }
 

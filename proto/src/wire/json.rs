@@ -163,6 +163,7 @@ pub fn volume(volume: &v1::Volume) -> Value {
         "size": volume.size, "disk": disk, "standby": standby, "mirror": mirror,
         "pause_ms": pause_ms, "cloned": cloned,
         "restored_ms": (volume.restored_ms > 0).then_some(volume.restored_ms),
+        "removed_device": non_empty(&volume.removed_device),
     })
 }
 

@@ -360,8 +360,15 @@ pub fn status(view: StatusView) -> v1::Status {
 /// another node. The fields for the size limit and the cloud disk are left empty, for the caller to
 /// fill in.
 fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
-    let VolumeRecord { node, created_ms: made_ms, number, restored_ms, former_names, .. } =
-        view.record;
+    let VolumeRecord {
+        node,
+        created_ms: made_ms,
+        number,
+        restored_ms,
+        former_names,
+        removed_device,
+        ..
+    } = view.record;
     // The protocol calls backups "copies".
     let copies =
         view.repositories.into_iter().map(|entry| backup_repository(entry, cluster)).collect();
@@ -401,6 +408,7 @@ fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
         standby: view.standby.map(|(node, _)| node.to_string()).unwrap_or_default(),
         standby_ready: view.standby.is_some_and(|(_, is_ready)| is_ready),
         former_names: former_names.unwrap_or_default(),
+        removed_device: removed_device.unwrap_or_default(),
         mirror: view.mirror.map(|mirror| v1::Mirror {
             node: mirror.node.map(|node| node.to_string()).unwrap_or_default(),
             state: mirror.state.as_str().into(),

@@ -11,6 +11,7 @@ pub mod ids;
 pub(super) mod ipv4_address;
 pub mod limits;
 pub(super) mod names;
+pub mod per_node;
 pub(super) mod secret;
 pub mod secret_text;
 pub mod shell;

@@ -12,7 +12,7 @@ use super::{
     site::{SITE_SERVICE, main_host, routes_without_redirects, unprefixed_service_name},
 };
 use crate::{
-    base::{codec::fingerprint, limits::NAME_BYTES_MAX},
+    base::{codec::fingerprint, limits::NAME_BYTES_MAX, per_node},
     network::public::{PublicName, PublicRoute, PublicSpec},
     services::{
         health::WaitCondition,
@@ -187,7 +187,10 @@ impl PreviewSite {
         // Turn off all backups.
         let without_backups = |volume: &str| {
             let defaults = VolumeBackupOptions::default_for(volume).clone();
-            (volume.into(), VolumeBackupOptions { every_ms: None, ..defaults })
+            (
+                per_node::declared_name(volume).into(),
+                VolumeBackupOptions { every_ms: None, ..defaults },
+            )
         };
         let volumes: BTreeMap<_, _> =
             services.values().flat_map(ServiceSpec::stateful_mounts).map(without_backups).collect();

@@ -2,6 +2,7 @@
 //! services and other resources that this script declares. `base::names` explains their names.
 
 use crate::{
+    base::per_node,
     network::network_options::NetworkMode,
     services::{container::MountSource, service},
 };
@@ -55,6 +56,9 @@ impl ProjectName {
                 }
                 MountSource::Node(_) | MountSource::Nfs(_) => {}
             }
+        }
+        if spec.replicas == service::Replicas::EveryNode {
+            spec.volume_names_mut().for_each(|name| *name = per_node::pattern(name));
         }
     }
 }

@@ -481,11 +481,15 @@ impl Declaration {
         let services = self.services.into_iter().map(|(name, mut spec)| {
             let at_most_one_lease_ms =
                 spec.is_at_most_one().then_some(crate::volumes::ties::AT_MOST_ONE_LEASE_MS);
+            // The volumes of a global service never fail over.
+            let is_global = spec.replicas == crate::services::service::Replicas::EveryNode;
             if let (Some(container), Some(backups)) = (&mut spec.container, &self.backups) {
                 container.lease_ms = container
                     .mounts
                     .iter()
-                    .filter_map(|mount| backups.for_volume(mount.source.volume()?).lease_ms())
+                    .filter_map(|mount| mount.source.volume())
+                    .filter(|_| !is_global)
+                    .filter_map(|volume| backups.for_volume(volume).lease_ms())
                     .chain(at_most_one_lease_ms)
                     .min();
             }

@@ -5,6 +5,7 @@
 
 use super::{project::ProjectName, script::Declaration};
 use crate::{
+    base::per_node,
     services::service::ServiceSpec,
     volumes::defaults::{ExplicitDefaults, is_pattern},
 };
@@ -44,7 +45,7 @@ impl Declaration {
                 let mounts = spec.container.iter().flat_map(|container| &container.mounts);
                 for volume in mounts.filter_map(|mount| mount.source.volume()) {
                     if project.owns(volume) {
-                        options.inherit(volume, &pattern, &mut explicit);
+                        options.inherit(per_node::declared_name(volume), &pattern, &mut explicit);
                     }
                 }
             }
@@ -86,6 +87,7 @@ impl Declaration {
         let Some(options) = &self.backups else { return };
         for container in self.services.values_mut().filter_map(|spec| spec.container.as_mut()) {
             let volumes = container.mounts.iter().filter_map(|mount| mount.source.volume());
+            let volumes = volumes.filter(|volume| !per_node::is_per_node(volume));
             let leases = volumes.filter_map(|volume| options.for_volume(volume).lease_ms());
             container.lease_ms = leases.chain(container.lease_ms).min();
         }

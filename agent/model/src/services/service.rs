@@ -10,7 +10,7 @@ use super::{
     schedule::Schedule,
 };
 use crate::{
-    base::{codec, ids::NodeId, secret_text, signals, units, units::option},
+    base::{codec, ids::NodeId, per_node, secret_text, signals, units, units::option},
     machines::load::ReplicaRange,
     network::public::PublicSpec,
 };
@@ -290,6 +290,9 @@ impl ServiceSpec {
         if self.update.written_default_deadline.is_some() || self.omits_addresses.is_some() {
             return 14;
         }
+        if self.stateful_mounts().any(per_node::is_per_node) {
+            return 14;
+        }
         let of_routes = self.public.iter().flat_map(|public| public.templates());
         if self.task_templates().chain(of_routes).next().is_some() {
             return 14;
@@ -503,6 +506,11 @@ impl ServiceSpec {
         )
     }
 
+    /// Whether the spec mounts a volume of which each node has its own.
+    pub fn has_per_node_volumes(&self) -> bool {
+        self.stateful_mounts().any(per_node::is_pattern)
+    }
+
     /// Returns the name of each mounted volume, so that the caller can replace it.
     pub fn volume_names_mut(&mut self) -> impl Iterator<Item = &mut String> {
         let mounts = self.container.iter_mut().flat_map(|container| &mut container.mounts);
@@ -538,6 +546,8 @@ impl ServiceSpec {
         };
         let needs_exclusive_data =
             self.stateful_mounts().next().is_some() && self.update.shares_data.is_none();
+        let needs_exclusive_data =
+            needs_exclusive_data || self.exclusive_folders().next().is_some();
         !self.ports.iter().any(is_bound_to_node)
             && !uses_node_network
             && self.network_owner().is_none()

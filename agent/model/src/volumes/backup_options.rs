@@ -12,6 +12,7 @@ use crate::{
             VOLUME_BYTES_MAX, VOLUME_BYTES_MIN,
         },
         names::ProjectName,
+        per_node,
         secret::{SecretName, SecretValue, is_secret_name},
         secret_text,
         units::{duration, size},
@@ -251,9 +252,10 @@ impl BackupOptions {
     }
 
     /// Returns the options that cluster.js declares for a volume. Ignores a trailing `/`, because a
-    /// folder is declared without it, but may be mounted with it.
+    /// folder is declared without it, but may be mounted with it. A per-node volume has the options
+    /// of its declared name.
     pub fn declared(&self, volume: &str) -> Option<&VolumeBackupOptions> {
-        self.volumes.get(volume.trim_end_matches('/'))
+        self.volumes.get(per_node::declared_name(volume).trim_end_matches('/'))
     }
 
     /// Whether the options need log commands of kind 8, because they name a bind mount, or ask for

@@ -6,7 +6,7 @@
 use crate::services::{
     container::{MountSource, contains},
     docker::is_socket,
-    service::ServiceSpec,
+    service::{Replicas, ServiceSpec},
 };
 
 pub use crate::cluster::host::{FolderCopy, FolderSize, HostRecord, PathContent};
@@ -110,6 +110,16 @@ impl ServiceSpec {
     /// writable.
     pub fn host_paths(&self) -> impl Iterator<Item = (&str, bool)> {
         self.bind_mounts().filter(|(path, _)| !is_system(path))
+    }
+
+    /// Returns the bind mounts that the old and the new task of a global service must not write to
+    /// at the same time. An explicit `start-first` allows that. Other services have such folders
+    /// among their `stateful_mounts`, or share them on purpose.
+    pub fn exclusive_folders(&self) -> impl Iterator<Item = &str> {
+        let is_exclusive =
+            self.replicas == Replicas::EveryNode && !self.update.insists_on_start_first();
+        let written = self.bind_mounts().filter(move |(_, is_written)| is_exclusive && *is_written);
+        written.map(|(path, _)| path).filter(|path| may_hold_data(path) && !is_socket(path))
     }
 
     /// Returns the bind mounts that are expected to have the same files after a boot.

@@ -111,7 +111,8 @@ impl ContainerSpec {
 ///
 /// Only a service with at most one replica and no schedule gets anonymous volumes. The services in
 /// `roaming` get none either: they must be able to fail over to another node, and an anonymous
-/// volume would hold them on their current node.
+/// volume would hold them on their current node. The leader adds those of a global service later,
+/// if that service is for devices.
 ///
 /// - When a running service first gets an anonymous or declared volume for a `VOLUME`, Disco stops
 ///   the task, copies its files into the volume, and starts the new task. That update cannot roll
@@ -179,16 +180,17 @@ pub fn add(
         }
 
         if gets_anonymous_volumes {
-            add_anonymous_volumes(name, container);
+            add_anonymous_volumes(container, |path| volume_name(name, path));
         }
     }
     Ok(())
 }
 
-/// Mounts an anonymous volume at each `VOLUME` of the image that no mount covers yet.
-fn add_anonymous_volumes(service: &str, container: &mut ContainerSpec) {
+/// Mounts an anonymous volume at each `VOLUME` of the image that no mount covers yet. `name_for`
+/// returns the name of the volume for a path.
+pub fn add_anonymous_volumes(container: &mut ContainerSpec, name_for: impl Fn(&str) -> String) {
     for path in uncovered_image_volumes(container) {
-        let source = MountSource::Volume(volume_name(service, &path));
+        let source = MountSource::Volume(name_for(&path));
         container.mounts.push(Mount {
             source,
             path,

@@ -19,7 +19,7 @@ use crate::{
             OverwriteConsent, PackedContent, TextOrSecret, contains, image_name,
         },
         image,
-        service::ServiceSpec,
+        service::{Replicas, ServiceSpec},
         task::WithheldFiles,
     },
 };
@@ -285,10 +285,21 @@ impl FileList {
         // A root is the outermost path of a volume: `./data`, if `./data/db` is mounted too.
         let roots = existing
             .map(|existing| VolumeRoots::new(services.iter().map(|(_, spec)| &**spec), existing));
+        // Global services have volumes of their own, one on each node, but none for a single file.
+        // The cluster accepts these only for a service on devices.
+        let is_global = |spec: &ServiceSpec| spec.replicas == Replicas::EveryNode;
+        let per_node_roots = existing.map(|existing| {
+            let global = services.iter().map(|(_, spec)| &**spec).filter(|spec| is_global(spec));
+            let is_file =
+                |path: &str| matches!(self.contents.get(path), Some(LocalPathContent::File(_)));
+            VolumeRoots::of_services(global, existing, is_file)
+        });
         let mut source_by_volume: BTreeMap<String, String> = BTreeMap::new();
 
         for (service, spec) in &mut services {
+            let may_have_volumes = spec.has_one_task() || is_global(spec);
             let has_one_task = spec.has_one_task();
+            let roots = if is_global(spec) { &per_node_roots } else { &roots };
             for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
                 if let MountSource::Local(files) = &mut mount.source {
                     // Fill in the content. A folder that any service writes to becomes a volume.
@@ -303,7 +314,7 @@ impl FileList {
 
                     // Under the current rules, a path within a root uses that root's volume
                     // instead. `part` names the root, and the path's location in it.
-                    if let Some(roots) = &roots {
+                    if let Some(roots) = roots {
                         files.fingerprint = self.fingerprints.get(&files.path).copied();
                         // A volume would hold a roaming service on its node. So a single file gets
                         // no volume of its own there, and each node keeps its own copy.
@@ -312,7 +323,7 @@ impl FileList {
                         };
                         if let Some(part) = roots
                             .locate(&files.path, is_file)
-                            .filter(|part| has_one_task && !stays_a_copy(part))
+                            .filter(|part| may_have_volumes && !stays_a_copy(part))
                         {
                             files.volume = Some(volume_name(&part.root));
                             // `overwrite` is the user's consent to replace files that the service
@@ -330,7 +341,8 @@ impl FileList {
                     }
                 }
 
-                check_volume_of_mount(service, has_one_task, mount, &mut source_by_volume)?;
+                let is_only_writer = has_one_task || mount.location_in_volume().is_some();
+                check_volume_of_mount(service, is_only_writer, mount, &mut source_by_volume)?;
             }
         }
         Ok(())
@@ -339,9 +351,10 @@ impl FileList {
 
 /// Checks that `service` may use the volume behind `mount`, if there is one. `source_by_volume`
 /// collects the volumes seen so far, each with the path or name under which it was declared.
+/// `is_only_writer` says that no two of the service's tasks would share the volume.
 fn check_volume_of_mount(
     service: &str,
-    has_one_task: bool,
+    is_only_writer: bool,
     mount: &Mount,
     source_by_volume: &mut BTreeMap<String, String>,
 ) -> Result<(), FolderError> {
@@ -355,7 +368,7 @@ fn check_volume_of_mount(
     // For a named volume like `db`, the source equals the volume's name. For a folder like
     // `./data`, the two differ. A folder's volume is on one node, and allows only one replica.
     let is_made_for_folder = source != volume;
-    if is_made_for_folder && !has_one_task {
+    if is_made_for_folder && !is_only_writer {
         return Err(FolderError::SeveralWriters {
             service: service.to_owned(),
             source: source.to_owned(),

@@ -29,8 +29,17 @@ impl VolumeRoots {
         services: impl Iterator<Item = &'a ServiceSpec>,
         existing: &LocalVolumes,
     ) -> VolumeRoots {
-        let containers =
-            services.filter(|spec| spec.has_one_task()).filter_map(|spec| spec.container.as_ref());
+        VolumeRoots::of_services(services.filter(|spec| spec.has_one_task()), existing, |_| false)
+    }
+
+    /// Like [`VolumeRoots::new`], for all `services`. The mounts of the paths that `is_left_out`
+    /// accepts do not cause a volume.
+    pub(super) fn of_services<'a>(
+        services: impl Iterator<Item = &'a ServiceSpec>,
+        existing: &LocalVolumes,
+        is_left_out: impl Fn(&str) -> bool,
+    ) -> VolumeRoots {
+        let containers = services.filter_map(|spec| spec.container.as_ref());
         let mounts = containers
             .flat_map(|container| &container.mounts)
             .filter(|mount| matches!(mount.source, MountSource::Local(_)));
@@ -47,7 +56,7 @@ impl VolumeRoots {
         VolumeRoots(
             mounts
                 .iter()
-                .filter(|(_, read_only)| !read_only)
+                .filter(|(path, read_only)| !read_only && !is_left_out(path))
                 .filter_map(|(path, _)| outermost(path))
                 .collect(),
         )

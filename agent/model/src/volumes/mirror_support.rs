@@ -15,6 +15,7 @@ pub fn check_support(node: &NodeRecord) -> Result<(), String> {
         // A volunteer lends a machine to the cluster, and is not trusted. They could read the data,
         // and change it on the other node.
         _ if is_volunteer(node) => Err(format!("{name} is a volunteer's node")),
+        _ if node.is_device() => Err(format!("{name} is a device")),
         Some(MirrorSupport::Ready) => Ok(()),
         Some(MirrorSupport::LacksRoot) => Err(format!("{name} runs without root")),
         Some(MirrorSupport::LacksModule) => {

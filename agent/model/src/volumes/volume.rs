@@ -71,6 +71,10 @@ pub struct VolumeRecord {
     /// Compose stack has taken it under that name yet (kind 14).
     #[n(12)]
     pub is_named_by_user: Option<bool>,
+    /// Set if `node` is a device that was removed: its last name. The record stays, so that the
+    /// volume's backups can be restored onto the device's replacement (kind 14).
+    #[n(30)]
+    pub removed_device: Option<String>,
 }
 
 /// The writes that a volume lacks, because the volume was restored from a backup.
@@ -100,6 +104,7 @@ impl VolumeRecord {
             first_import: None,
             migrated_by: None,
             is_named_by_user: None,
+            removed_device: None,
         }
     }
 

@@ -225,14 +225,14 @@ fn read_shared_tmpfs(fields: &Fields, container: &mut ContainerSpec) -> Result<(
 /// Limits the number of a container's volumes, and refuses several replicas of a service with a
 /// volume: a volume is a folder on one node, and two tasks that write to the same database files
 /// would corrupt them. A service from a Compose file may have any fixed number of replicas, as in
-/// Docker.
+/// Docker. A service on every node gets a volume on each of them.
 fn check_volumes(container: &ContainerSpec, spec: &mut ServiceSpec) -> Result<(), String> {
     let Some(volume) = container.volumes().next() else { return Ok(()) };
     if container.volumes().count() > VOLUMES_PER_SERVICE_MAX {
         return Err(format!("`volumes` has more than {VOLUMES_PER_SERVICE_MAX} volumes"));
     }
     match spec.replicas {
-        Replicas::Count(0 | 1) => Ok(()),
+        Replicas::Count(0 | 1) | Replicas::EveryNode => Ok(()),
         Replicas::Count(_) if container.is_from_compose() => Ok(()),
         _ => Err(format!(
             "`replicas` is at most 1 with the volume `{volume}`: a volume is on one node, and \
@@ -653,7 +653,7 @@ mod tests {
                 "`replicas` is at most 1 with the volume `data`",
             ),
             (
-                with(&json!({ "volumes": ["data:/data"], "replicas": "every-node" })),
+                with(&json!({ "volumes": ["data:/data"], "replicas": { "max": 2 } })),
                 "`replicas` is at most 1",
             ),
             (with(&json!({ "capabilities": { "add": ["FLY"] } })), "there is no capability `FLY`"),

@@ -13,7 +13,7 @@ use super::{
     files::{self, FILES},
 };
 use disco_model::{
-    base::{codec, ids::NodeId},
+    base::{codec, ids::NodeId, per_node},
     cluster::node::NodeState,
     io::{Input, ProviderResult},
     query::Principal,
@@ -364,7 +364,7 @@ fn refused(answer: VolumeAnswer) -> Status {
 }
 
 /// Imports the archive in `pieces` as the volume that `request` names, on the requested node or
-/// else on the ready node with the fewest volumes. `sender` is the user's key, for the event log.
+/// else on the `default_node`. `sender` is the user's key, for the event log.
 ///
 /// The volume is created in the trash, and is restored from there once all data has arrived. So a
 /// failed import leaves an existing volume untouched. If the manager or the node stops during the
@@ -379,7 +379,7 @@ async fn import(
     let import_id = u64::from_be_bytes(disco_pki::random_bytes());
     let status = api.leaders_status(principal.clone()).await?;
     let (node, address) = if request.node.is_empty() {
-        node_with_fewest_volumes(&status)?
+        default_node(&status, &request.name)?
     } else {
         id_and_address_of(&status, &request.node)?
     };
@@ -473,9 +473,14 @@ async fn write(
     }
 }
 
-/// Returns the id and the address of the ready node with the fewest volumes.
-fn node_with_fewest_volumes(status: &v1::Status) -> Result<(NodeId, String), Status> {
-    let ready = status.nodes.iter().filter(|node| node.state == NodeState::Ready.as_str());
+/// Returns the id and the address of the node that gets the imported `volume` if the user names
+/// none: the node in the name of a per-node volume, or else the ready server with the fewest volumes.
+fn default_node(status: &v1::Status, volume: &str) -> Result<(NodeId, String), Status> {
+    if let Some(owner) = status.nodes.iter().find(|node| per_node::belongs_to(volume, &node.name)) {
+        return id_and_address_of(status, &owner.id);
+    }
+    let servers = status.nodes.iter().filter(|node| node.role != "device");
+    let ready = servers.filter(|node| node.state == NodeState::Ready.as_str());
     let volumes =
         |node: &&v1::Node| status.volumes.iter().filter(|volume| volume.node == node.id).count();
     let node =

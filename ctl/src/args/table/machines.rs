@@ -37,8 +37,10 @@ pub enum NodeCommand {
         off: bool,
         wait: bool,
     },
+    /// `to`: the node's replacement.
     Restore {
         node: String,
+        to: Option<String>,
         yes: bool,
     },
     /// `drain --volumes`. `to`: the node for the volumes.
@@ -269,7 +271,7 @@ of the current managers, which becomes a worker. The exit status is 1 if no mana
     Spec {
         words: &["node", "restore"],
         operands: &[needs("NODE")],
-        flags: &[YES],
+        flags: &[valued("to", "NODE", "the replacement that gets the volumes (default: the cluster chooses servers)"), YES],
         summary: "restore all volumes of a lost node from their backups",
         about: "Use this command if a node with volumes has failed. It shows the age of each volume's backup, asks once for
 confirmation, and waits until the services run on other nodes.
@@ -277,12 +279,15 @@ confirmation, and waits until the services run on other nodes.
 The restored volumes lack what was written after their backups; that data stays on the lost node. Volumes that services use
 together are restored only if all of them can be.
 
+The volumes of a device and those of global services need --to. NODE may then also be a removed device, or the name that the
+replacement has taken over. What the replacement has written to such volumes goes to the trash.
+
 A restored database lacks the migrations that finished after its backup began, so Disco runs those migrations again.
 
 The exit status is 1 if a volume could not be restored, if a service fails to start, or if a repeated database migration still
 fails when Disco stops retrying it.",
         parse: |w| {
-            Ok(Command::Node(NodeCommand::Restore { node: w.required(0), yes: w.switch("yes") }))
+            Ok(Command::Node(NodeCommand::Restore { node: w.required(0), to: w.value("to").map(str::to_owned), yes: w.switch("yes") }))
         },
     },
     Spec {
@@ -291,7 +296,9 @@ fails when Disco stops retrying it.",
         flags: &[valued("abandon", "PATH...", "remove the node although its files in this bind mount or volume will be lost"), YES],
         summary: "remove a node from the cluster permanently",
         about: "The removed node cannot come back, because all other nodes refuse its certificate from then on. If a provider such as
-AWS created the node's machine, the cluster also terminates that machine.",
+AWS created the node's machine, the cluster also terminates that machine.
+
+A device is removed at once, even if it has volumes. Their backups stay for `disco node restore NODE --to REPLACEMENT`.",
         parse: |w| Ok(Command::Node(NodeCommand::Rm { node: w.required(0), abandoned: w.values("abandon").to_vec(), yes: w.switch("yes") })),
     },
     Spec {

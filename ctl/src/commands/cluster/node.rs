@@ -6,7 +6,7 @@ use crate::{
     cluster::{access::logins, drain, mirrors},
     commands::{
         session::ClusterSession,
-        volumes::{backup::is_alive, failover, retire, ties},
+        volumes::{backup::is_alive, failover, replacement, retire, ties},
     },
     render::{json, status as screen, volumes},
     terminal::{
@@ -36,7 +36,7 @@ pub async fn run(session: ClusterSession, command: NodeCommand) -> Result<Exit, 
         NodeCommand::Inspect { node, stale } => inspect(session, &node, stale).await,
         NodeCommand::Drain { node, off, wait } => drain(session, &node, off, wait).await,
         NodeCommand::Retire { node, to, yes } => retire(session, &node, to.as_deref(), yes).await,
-        NodeCommand::Restore { node, yes } => restore(session, &node, yes).await,
+        NodeCommand::Restore { node, to, yes } => restore(session, &node, to.as_deref(), yes).await,
         NodeCommand::Prefer { node, role } => prefer(session, &node, role).await,
         NodeCommand::Rm { node, abandoned, yes } => remove(session, &node, abandoned, yes).await,
     }
@@ -148,15 +148,24 @@ pub async fn id(
         .map(|()| Exit::Done)
 }
 
-/// Runs `disco node restore`, which restores a node's volumes from their backups.
+/// Runs `disco node restore`, which restores a node's volumes from their backups. `to` names its
+/// replacement, if the user chose one.
 async fn restore(
     mut session: ClusterSession,
     name_or_id: &str,
+    to: Option<&str>,
     yes: bool,
 ) -> Result<Exit, Failure> {
     let what = format!("cannot restore the volumes of node `{name_or_id}`");
     let status = ties::fresh_status(&mut session.client).await.context(&what)?;
-    failover::restore(session, &status, find(&status.nodes, name_or_id)?, yes).await
+    let to = to.map(|to| find(&status.nodes, to)).transpose()?;
+    let former = replacement::former_nodes(&status, name_or_id);
+    let node = match &former[..] {
+        [] => find(&status.nodes, name_or_id)?,
+        [only] => only,
+        several => find(several, name_or_id)?,
+    };
+    failover::restore(session, &status, node, to, yes).await
 }
 
 /// Runs `disco node drain --volumes`, which also moves the node's volumes and backups to other
@@ -246,7 +255,11 @@ async fn remove(
     }
 
     check_no_mirror_needs(&status, node, &what)?;
-    check_no_volume_is_restorable(&status, node, &what)?;
+    // A device may be stolen, so nothing delays its removal. Its volumes can be restored later.
+    let is_device = node.role == Role::Device.as_str();
+    if !is_device {
+        check_no_volume_is_restorable(&status, node, &what)?;
+    }
     check_has_no_backup_of_lost_volume(&status, node, &what)?;
     check_has_no_protected_backup(&status, node, &what)?;
 
@@ -256,13 +269,20 @@ async fn remove(
         .as_ref()
         .map(|id| format!(" and terminate instance {id}"))
         .unwrap_or_default();
-    let data = describe_deleted_data(&status, node, &abandoned);
-    suggest_alternatives(&session, &status, node)?;
+    let data = if is_device {
+        replacement::describe_removal(&status, node)
+    } else {
+        suggest_alternatives(&session, &status, node)?;
+        describe_deleted_data(&status, node, &abandoned)
+    };
 
     // Build the removal as one list of writes, and check it with a dry run before asking.
     let writes = removal_writes(&status, node, &abandoned);
     session.client.check_all(&writes).await.context(&what)?;
-    abandon::check(&mut session.client, &status, node, &abandoned, &writes).await.context(&what)?;
+    if !is_device {
+        let check = abandon::check(&mut session.client, &status, node, &abandoned, &writes);
+        check.await.context(&what)?;
+    }
 
     let old_copies = abandon::outdated_files_warnings(&mut session.client, &status, node).await;
     if !ask(
@@ -283,6 +303,9 @@ async fn remove(
     let reply = session.client.write_all(writes).await.context(&what)?;
     if let Some(warning) = warning {
         session.out.say(warning);
+    }
+    if is_device && let Some(advice) = replacement::advice_after_removal(&status, node) {
+        session.out.say(advice);
     }
 
     // A node with a member number was in the Raft group, and so had the cluster's keys.
@@ -482,12 +505,16 @@ fn suggest_alternatives(
 }
 
 /// Returns the writes that remove `node`, after those that discard its volumes, its leftover data,
-/// and the folders named with `--abandon`.
+/// and the folders named with `--abandon`. Those of a device stay.
 fn removal_writes(
     status: &v1::Status,
     node: &v1::Node,
     abandoned: &[String],
 ) -> Vec<write_request::Op> {
+    let removal = write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() });
+    if node.role == Role::Device.as_str() {
+        return vec![removal];
+    }
     // `used: true` removes a volume even if services use it.
     let mut writes: Vec<_> = volumes::on(status, &node.id)
         .map(|volume| v1::VolumeRemove { name: volume.name.clone(), used: true })
@@ -515,7 +542,7 @@ fn removal_writes(
         writes
             .push(write_request::Op::PathAbandon(v1::PathAbandon { node: node.id.clone(), path }));
     }
-    writes.push(write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() }));
+    writes.push(removal);
     writes
 }
 

@@ -18,7 +18,12 @@ use crate::{
         text::{age, size},
     },
 };
-use disco_model::{base::shell, refusal::RefusalReason, volumes::copies::LATEST};
+use disco_model::{
+    base::{per_node, shell},
+    cluster::node::Role,
+    refusal::RefusalReason,
+    volumes::copies::LATEST,
+};
 use proto::v1::{self, write_request::Op};
 
 /// After a volume's backup, the command waits this long for the backup of the cluster's state,
@@ -67,6 +72,10 @@ pub async fn make(
 
     let full_name = full_name_of(session, &status, name)?;
     let volume = volume_named(&status, &full_name);
+    let pattern = per_node::pattern(&full_name);
+    if volume.is_none() && status.volumes.iter().any(|it| per_node::covers(&pattern, &it.name)) {
+        return Err(super::lookup::unknown(&status, name));
+    }
 
     // Remember the existing snapshots, to recognize the new one.
     let old_snapshots: Vec<&str> = volume
@@ -408,8 +417,16 @@ pub async fn restore(
 
     let node = match target.to {
         Some(to) => node_named(status, to)?,
-        None => default_target(status, volume, backups)?,
+        None => default_target(status, volume, backups, &name)?,
     };
+
+    // The own volume of a node that is gone becomes the own volume of its replacement.
+    let is_replacement = target.name.is_none()
+        && target.to.is_some()
+        && per_node::is_per_node(&name)
+        && !per_node::belongs_to(&name, &node.name)
+        && !status.nodes.iter().any(|old| per_node::belongs_to(&name, &old.name) && is_alive(old));
+    let name = if is_replacement { per_node::name_on(&name, &node.name) } else { name };
 
     let backup_age = age(now_ms(), backup.at_ms);
 
@@ -427,6 +444,12 @@ pub async fn restore(
     }
 
     // Ask only if the restore replaces existing data. A removed volume has no node.
+    if is_replacement && let Some(notice) = displacement_notice(status, volume, &name, node) {
+        let question = format!("The backup is {backup_age} old. {notice}Restore the backup?");
+        if !ask(session.out, target.yes, &question).await? {
+            return Err(Failure::negative("nothing was changed"));
+        }
+    }
     if name == volume.name && !volume.node.is_empty() {
         let loss_notice = format!(
             "Later writes to {name} are not in the backup; they are kept on {} as a separate volume",
@@ -446,9 +469,25 @@ pub async fn restore(
 
     let progress = Progress::new(session.out);
     let (reply, message) =
-        fill(&mut session, status, volume, (backup, is_exact), &name, node, false).await?;
+        fill(&mut session, status, volume, (backup, is_exact), &name, node, is_replacement).await?;
     super::users::wait_for_services_of_volume(&mut session, progress, &name, &message).await?;
     session.changed(&reply, message)
+}
+
+/// Returns a sentence for a question if restoring `volume` as `name` displaces a volume that `node`
+/// has begun by itself.
+pub(super) fn displacement_notice(
+    status: &v1::Status,
+    volume: &v1::Volume,
+    name: &str,
+    node: &v1::Node,
+) -> Option<String> {
+    let displaced = volume_named(status, name).filter(|it| it.number != volume.number)?;
+    Some(format!(
+        "What {} has written to {name} goes to the trash, as {}. ",
+        node.name,
+        volumes::numbered(displaced)
+    ))
 }
 
 /// Restores a `backup` of `volume` into the volume `name` on `node`, and waits until the data has
@@ -495,7 +534,8 @@ pub(super) async fn fill(
     let mut watch = StatusWatch::default();
     let meter = ProgressBar::default();
     let repository = backups.repository;
-    let newest_number = backups.repository.max(volume.number);
+    let displaced_number = volume_named(status, name).map_or(0, |displaced| displaced.number);
+    let newest_number = backups.repository.max(volume.number).max(displaced_number);
     loop {
         let status = watch.next(&mut session.client).await.context(&error_summary)?;
         if is_arriving(status, import) {
@@ -512,8 +552,11 @@ pub(super) async fn fill(
 
         // Volume numbers only increase, so the restored volume has a higher number than the volume
         // that it replaces.
-        let is_new =
-            |it: &&v1::Volume| it.name == name && it.number > newest_number && it.node == node.id;
+        let is_new = |it: &&v1::Volume| {
+            // A global service may have begun an empty volume of that name meanwhile.
+            let is_restored = it.restored_ms > 0 || !per_node::is_per_node(name);
+            it.name == name && it.number > newest_number && it.node == node.id && is_restored
+        };
         if let Some(new_volume) = status.volumes.iter().find(is_new) {
             let restored_backup = volumes::copies(current_volume)
                 .into_iter()
@@ -548,14 +591,36 @@ pub(super) async fn fill(
 }
 
 /// Chooses the node on which to restore `volume` from the repository `backups`, normally the
-/// volume's own node.
+/// volume's own node. `name` is the name of the restored volume.
 fn default_target<'a>(
     status: &'a v1::Status,
     volume: &v1::Volume,
     backups: &v1::VolumeCopies,
+    name: &str,
 ) -> Result<&'a v1::Node, Failure> {
-    let is_alive = |id: &str| status.nodes.iter().any(|node| node.id == id && self::is_alive(node));
-    // Take the first live node in this order: the volume's own node, a node with another volume of
+    let is_device = |node: &v1::Node| node.role == Role::Device.as_str();
+    let own_node = status.nodes.iter().find(|node| {
+        per_node::belongs_to(name, &node.name)
+            || (name == volume.name && node.id == volume.node && is_device(node))
+    });
+    // Only a user knows which node replaces a device, or the node of a per-node volume.
+    let needs_own_node = per_node::is_per_node(name) || !volume.removed_device.is_empty();
+    match own_node {
+        Some(node) if is_alive(node) => return Ok(node),
+        None if !needs_own_node || name != volume.name => {}
+        _ => {
+            return Err(Failure::negative(format!("cannot restore volume `{name}` on its node"))
+                .because("that node is off, or was removed")
+                .hint(
+                    "`--to NODE` names its replacement, and `--as NAME` makes a copy on a server",
+                ));
+        }
+    }
+
+    let is_alive = |id: &str| {
+        status.nodes.iter().any(|node| node.id == id && self::is_alive(node) && !is_device(node))
+    };
+    // Take the first live server in this order: the volume's own node, a node with another volume of
     // the same service, the node that stores the backup, and any ready node. The other volumes
     // matter because a service needs all its volumes on one node.
     let sibling_volumes = status

@@ -22,7 +22,8 @@ use crate::{
     },
 };
 use disco_model::{
-    base::{shell, units::rough_duration},
+    base::{per_node, shell, units::rough_duration},
+    cluster::node::Role,
     problem::Problem,
     services::condition::Reason,
 };
@@ -39,14 +40,18 @@ const WAYS_OUT: &str = "bring the node back, or fix the cause and repeat this co
 
 /// `disco node restore`: restores a lost node's volumes from their backups on other nodes. It
 /// handles only the volumes still assigned to that node, so an interrupted command can be repeated.
+///
+/// `to` is the node's replacement. Without it, the cluster chooses among the servers.
 pub(in crate::commands) async fn restore(
     mut session: ClusterSession,
     status: &v1::Status,
     node: &v1::Node,
+    to: Option<&v1::Node>,
     yes: bool,
 ) -> Result<Exit, Failure> {
     let name = &node.name;
     let error_summary = format!("cannot restore the volumes of node `{name}`");
+    check_replacement(node, to, &error_summary)?;
     if !node.is(NodeState::Lost) {
         return Err(Failure::negative(error_summary)
             .because(format!("it is {}", node.state))
@@ -59,14 +64,21 @@ pub(in crate::commands) async fn restore(
         session.out.say(format!("{name} may not need a restore: {advice}"));
     }
 
-    let Plan { restores, mut obstacles } = plan(&mut session, status, node, &error_summary).await?;
+    let Plan { restores, mut obstacles } = match to {
+        Some(to) => plan_for_replacement(status, node, to, &error_summary)?,
+        None => plan(&mut session, status, node, &error_summary).await?,
+    };
     if restores.is_empty() && !obstacles.is_empty() {
         return Err(Failure::negative(error_summary).because(obstacles.join("; ")).hint(WAYS_OUT));
     }
 
     describe_plan(&session, status, &restores, &obstacles);
+    let displaced = restores.iter().filter_map(|restore| {
+        backup::displacement_notice(status, restore.volume, &restore.name, restore.target)
+    });
+    let displaced: String = displaced.collect();
     let question = format!(
-        "Later writes stay on {name}, and its services keep writing there unless its machine is \
+        "{displaced}Later writes stay on {name}, and its services keep writing there unless its machine is \
          off. Continue with these backups (or older ones, if they are damaged)?"
     );
     if !restores.is_empty() && !ask(session.out, yes, &question).await? {
@@ -88,12 +100,39 @@ pub(in crate::commands) async fn restore(
     let is_awaited = |service: &&v1::Service| {
         let had_task = service.tasks.iter().any(|task| task.node == node.id);
         let migrates = migrates_or_restarts(service, &current_status);
+        let mut on_replacement = to.iter().flat_map(|to| volumes::on(&current_status, &to.id));
+        let had_task = had_task || on_replacement.any(|it| it.used_by.contains(&service.name));
         !service.stopped && (had_task || migrates || moved_services.contains(&service.name))
     };
     let services = status.services.iter().filter(is_awaited).map(|it| it.name.clone()).collect();
     let running = wait_for_unblocked_services(&mut session, status, services, name).await;
     running.with_context(|| format!("{success_message}, but not all services run as before"))?;
     session.changed(&reply, success_message)
+}
+
+/// Checks that the user has named a working replacement `to` if `node` needs one. The cluster cannot
+/// know in which shop a device stands, so it never chooses the replacement of a device.
+fn check_replacement(
+    node: &v1::Node,
+    to: Option<&v1::Node>,
+    error_summary: &str,
+) -> Result<(), Failure> {
+    let failure = Failure::negative(error_summary);
+    match to {
+        Some(to) if to.id == node.id => Err(failure
+            .because("--to names the same node, and no earlier node of that name has volumes left")
+            .hint("`disco volume ls` shows on which nodes the volumes are")),
+        Some(to) if !backup::is_alive(to) => {
+            Err(failure.because(format!("its replacement {} is {}", to.name, to.state)))
+        }
+        None if node.role == Role::Device.as_str() && node.is(NodeState::Lost) => {
+            Err(failure.because("it is a device, whose replacement only you know").hint(format!(
+                "enrol a replacement, and run `disco node restore {} --to NODE`",
+                shell::word(&node.name)
+            )))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// The restores that a failover will attempt.
@@ -105,6 +144,8 @@ struct Plan<'a> {
 
 struct PlannedRestore<'a> {
     volume: &'a v1::Volume,
+    /// The name of the restored volume. That of a per-node volume changes with its node.
+    name: String,
     backup: ListedBackup<'a>,
     /// Whether exactly this backup is required. Otherwise an older one may replace a damaged one.
     is_exact: bool,
@@ -139,7 +180,8 @@ async fn plan<'a>(
                 // damaged.
                 let (backup, is_exact) =
                     backup::choose(volume, status, (None, None), error_summary)?;
-                restores.push(PlannedRestore { volume, backup, is_exact, target });
+                let name = volume.name.clone();
+                restores.push(PlannedRestore { volume, name, backup, is_exact, target });
             }
             Err(reason) => {
                 obstacles.push(format!("volume {} stays on {name}: {reason}", volume.name))
@@ -147,6 +189,35 @@ async fn plan<'a>(
         }
     }
     Ok(Plan { restores, obstacles })
+}
+
+/// Like [`plan`], but all volumes go to the node `target`.
+fn plan_for_replacement<'a>(
+    status: &'a v1::Status,
+    node: &'a v1::Node,
+    target: &'a v1::Node,
+    error_summary: &str,
+) -> Result<Plan<'a>, Failure> {
+    let mut plan = Plan { restores: Vec::new(), obstacles: Vec::new() };
+    for volume in volumes::on(status, &node.id) {
+        let obstacle = if volume.name.starts_with('/') {
+            "the cluster never writes into a bind mount"
+        } else if volume.mirror.as_ref().is_some_and(|mirror| !mirror.node.is_empty()) {
+            "its mirror may have newer data"
+        } else if volumes::newest_off_node_backup(volume).is_none() {
+            "it has no backup that another node can read"
+        } else {
+            let (backup, is_exact) = backup::choose(volume, status, (None, None), error_summary)?;
+            let name = match per_node::is_per_node(&volume.name) {
+                true => per_node::name_on(&volume.name, &target.name),
+                false => volume.name.clone(),
+            };
+            plan.restores.push(PlannedRestore { volume, name, backup, is_exact, target });
+            continue;
+        };
+        plan.obstacles.push(format!("volume {} stays on {}: {obstacle}", volume.name, node.name));
+    }
+    Ok(plan)
 }
 
 /// Performs the `restores` of the volumes of the lost `node`, and adds a message to `obstacles` for
@@ -163,7 +234,7 @@ async fn restore_each<'a>(
     let mut reply = v1::WriteReply::default();
     let mut moved_services: BTreeSet<&String> = BTreeSet::new();
     let mut failed_services: BTreeSet<&String> = BTreeSet::new();
-    for PlannedRestore { volume, backup, is_exact, target } in restores {
+    for PlannedRestore { volume, name: new_name, backup, is_exact, target } in restores {
         let current_status = session.client.status(false).await.context(error_summary)?;
         let is_back =
             current_status.nodes.iter().any(|it| it.id == node.id && !it.is(NodeState::Lost));
@@ -181,15 +252,8 @@ async fn restore_each<'a>(
         } else {
             // Restore the backup. Unless `is_exact` is set, an older backup may replace a damaged
             // one. The final `true` marks the restore as a failover.
-            let outcome = backup::fill(
-                session,
-                status,
-                volume,
-                (backup, is_exact),
-                &volume.name,
-                target,
-                true,
-            );
+            let outcome =
+                backup::fill(session, status, volume, (backup, is_exact), &new_name, target, true);
             outcome.await.map_err(|failure| failure.in_one_line())
         };
         match outcome {
@@ -214,7 +278,7 @@ fn describe_plan(
     restores: &[PlannedRestore<'_>],
     obstacles: &[String],
 ) {
-    for PlannedRestore { volume, backup, is_exact, target } in restores {
+    for PlannedRestore { volume, backup, is_exact, target, .. } in restores {
         let backup_age = age(now_ms(), backup.at_ms);
         session.out.say(format!(
             "{}: its backup is {backup_age} old, and will be restored on {}",

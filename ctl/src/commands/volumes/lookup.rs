@@ -2,7 +2,7 @@
 
 use crate::terminal::message::Failure;
 use disco_model::{
-    base::{shell, spelling::nearest},
+    base::{per_node, shell, spelling::nearest},
     projects::project::ProjectName,
     refusal::RefusalReason,
 };
@@ -21,6 +21,13 @@ pub fn unknown(status: &v1::Status, name: &str) -> Failure {
             shell::word(&name),
             shell::word(&name)
         ));
+    }
+    let is_of_one_node = |volume: &&v1::Volume| {
+        let declared = per_node::declared_name(&volume.name);
+        declared != volume.name && (declared == name || declared.ends_with(&format!("/{name}")))
+    };
+    if let Some(example) = status.volumes.iter().find(is_of_one_node) {
+        return failure.hint(format!("each node has its own: name one, like `{}`", example.name));
     }
     // A volume may have exactly this name and still not be found, because it belongs to another
     // project. Do not suggest the very name that the user has typed.
@@ -75,9 +82,10 @@ pub fn find_trashed<'a>(
     project: &ProjectName,
     name: &str,
 ) -> Option<&'a v1::Volume> {
-    let (name, number) = match name.rsplit_once('.') {
-        Some((name, number)) => (name, Some(number.parse::<u64>().ok()?)),
-        None => (name, None),
+    // The node's name in `NAME@NODE` may have dots too.
+    let (name, number) = match name.rsplit_once('.').map(|(name, end)| (name, end.parse::<u64>())) {
+        Some((name, Ok(number))) => (name, Some(number)),
+        _ => (name, None),
     };
     let full_name = project.full_name(name);
 

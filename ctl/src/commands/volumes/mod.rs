@@ -7,6 +7,7 @@ mod listing;
 pub(super) mod lookup;
 mod mirror;
 mod names;
+pub(super) mod replacement;
 pub(super) mod retire;
 mod source_writers;
 pub(super) mod ties;

@@ -11,7 +11,7 @@ use crate::{
     terminal::message::{Failure, FailureContext as _},
 };
 use disco_compose::{Stack, full_name, plain_path};
-use disco_model::volumes::local_files;
+use disco_model::{base::per_node, volumes::local_files};
 use proto::v1;
 use std::collections::BTreeSet;
 
@@ -101,6 +101,9 @@ impl ClusterSession {
 /// Returns the cluster's names of all volumes in `stacks` that the user may mean by `typed`. That
 /// can be a volume's key in its Compose file, or the name that Docker would give it.
 fn declared_names(stacks: &[Stack], typed: &str) -> BTreeSet<String> {
+    if let Some((typed, node)) = per_node::split(typed) {
+        return declared_names(stacks, typed).iter().map(|name| format!("{name}@{node}")).collect();
+    }
     let mut names = BTreeSet::new();
     for stack in stacks {
         for (key, fields) in stack.document["volumes"].as_object().into_iter().flatten() {

@@ -26,7 +26,10 @@ use crate::{
         text::plain,
     },
 };
-use disco_model::machines::node_image::{LABEL, VOLUNTEER};
+use disco_model::{
+    base::per_node,
+    machines::node_image::{LABEL, VOLUNTEER},
+};
 use proto::{
     states::NodeState,
     v1::{self, write_request::Op},
@@ -47,8 +50,7 @@ pub(in crate::commands) async fn run(
     let before = &ties::fresh_status(&mut session.client).await.context(&error_summary)?;
     check(&mut session, before, node, to).await.context(&error_summary)?;
 
-    let moved: Vec<&str> =
-        volumes::on(before, &node.id).map(|volume| volume.name.as_str()).collect();
+    let moved: Vec<&str> = movable(before, node).map(|volume| volume.name.as_str()).collect();
     let question = format!(
         "Move the volumes of {name} ({})? Their services stop until the data is there.",
         moved.join(", ")
@@ -89,8 +91,17 @@ pub(in crate::commands) async fn run(
     // Wait for the services, and confirm with a dry run that the node can be removed.
     until_moved_run(&mut session, before, node).await?;
     let removal = Op::NodeRemove(v1::NodeRemove { node: node.id.clone() });
+    let mut writes = Vec::new();
+    for volume in volumes::on(&status, &node.id).filter(|it| per_node::is_per_node(&it.name)) {
+        session.out.say(format!(
+            "warning: volume {} of a global service stays on {name}, and is deleted with that node",
+            volume.name
+        ));
+        writes.push(Op::VolumeRemove(v1::VolumeRemove { name: volume.name.clone(), used: true }));
+    }
+    writes.push(removal);
     let error_summary = format!("node {name} is drained, but cannot be removed yet");
-    session.client.check_all(&[removal]).await.context(&error_summary)?;
+    session.client.check_all(&writes).await.context(&error_summary)?;
     let message =
         format!("node {name} is drained, with its volumes and backups: it can be removed");
     session.changed(&reply, message)
@@ -216,8 +227,14 @@ pub(in crate::commands) fn warn_of_stopped(out: Out, status: &v1::Status, node: 
     }
 }
 
+/// Returns the volumes that leave `node` when it is drained. Its own volumes of global services stay.
+fn movable<'a>(status: &'a v1::Status, node: &'a v1::Node) -> impl Iterator<Item = &'a v1::Volume> {
+    volumes::on(status, &node.id).filter(|volume| !per_node::is_per_node(&volume.name))
+}
+
 /// Returns the ready nodes that may take the data of the node `from`, those with the fewest volumes
-/// first. Volunteer nodes, whose machines are only lent to the cluster, are excluded.
+/// first. Volunteer nodes, whose machines are only lent to the cluster, are excluded, and so are
+/// devices.
 fn targets<'a>(status: &'a v1::Status, from: &v1::Node) -> Vec<&'a v1::Node> {
     let is_volunteer =
         |node: &v1::Node| node.labels.get(LABEL).is_some_and(|kind| kind == VOLUNTEER);
@@ -225,6 +242,7 @@ fn targets<'a>(status: &'a v1::Status, from: &v1::Node) -> Vec<&'a v1::Node> {
         .nodes
         .iter()
         .filter(|node| node.id != from.id && node.is(NodeState::Ready) && !is_volunteer(node))
+        .filter(|node| node.role != "device")
         .collect();
     nodes.sort_by_cached_key(|node| volumes::on(status, &node.id).count());
     nodes
@@ -266,7 +284,7 @@ async fn move_volumes(
 ) -> Result<(), Failure> {
     loop {
         let status = status_of(session).await?;
-        let remaining = || volumes::on(&status, &from.id);
+        let remaining = || movable(&status, from);
 
         // Begin with a volume that is already moving.
         let moving = remaining().find(|volume| !volume.moves_to.is_empty());

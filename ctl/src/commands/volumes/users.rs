@@ -12,7 +12,7 @@ use crate::{
         progress::Progress,
     },
 };
-use disco_model::problem::Problem;
+use disco_model::{base::per_node, problem::Problem};
 use proto::{states::Roll, v1};
 
 /// Why the services of a volume restart.
@@ -123,7 +123,10 @@ fn other_volume_to_restore_first(
     // A service needs all its volumes on one node. A volume on a cloud `disk` does not count,
     // because it is not in a node's own storage.
     let on_other_node = status.volumes.iter().find(|other| {
-        other.node != volume.node && other.disk.is_none() && other.used_by.contains(service)
+        other.node != volume.node
+            && other.disk.is_none()
+            && other.used_by.contains(service)
+            && !per_node::is_per_node(&other.name)
     });
     if let Some(other) = on_other_node {
         return Some(other.name.clone());

@@ -346,11 +346,8 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
             return session
                 .changed(&reply, format!("services that use {full_name} get an empty volume"));
         }
-        let volume = if name.contains('.') {
-            find_trashed(&status.given_up_volumes, &project, name)
-        } else {
-            None
-        };
+        let volume = find_trashed(&status.given_up_volumes, &project, name)
+            .filter(|trashed| name.ends_with(&format!(".{}", trashed.number)));
         return delete(session, volume.ok_or_else(|| unknown(&status, name))?, &status, yes).await;
     };
 
@@ -475,7 +472,7 @@ fn restorable_from_trash<'a>(
     let trash = &status.given_up_volumes;
     let trashed = find_trashed(trash, project, name)?;
     // `NAME.NUMBER` explicitly selects one volume in the trash.
-    if name.contains('.') {
+    if name.ends_with(&format!(".{}", trashed.number)) {
         return Some(trashed);
     }
     let is_being_deleted = trashed.ending;

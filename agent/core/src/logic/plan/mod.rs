@@ -35,6 +35,7 @@ pub use projects::{
     changes::changes,
     exposure::{ignored_nodes, unmounted_paths},
     first_project::{DeclarationError, check_first_project},
+    ignored_failover::ignored_failover_options,
     interruptions::interruptions,
     users::{note as users_note, user_changes},
 };

@@ -1,6 +1,7 @@
 //! Tests the rules for devices, which are often off and may be stolen.
 
 mod placement;
+mod volumes;
 
 use crate::support::cluster::Cluster;
 use disco_model::{

@@ -10,7 +10,7 @@ use crate::{
     storage::{loop_volume, paths},
 };
 use disco_model::{
-    base::ids::ClusterId,
+    base::{ids::ClusterId, per_node},
     services::{runner::VOLUMES, service::is_name},
 };
 use disco_os::folder::durable;
@@ -91,6 +91,8 @@ pub(in crate::container) fn stored_name(project_folder: &Path, name: &str) -> St
 /// # Errors
 /// The name is malformed. The error is a message for the user.
 pub(crate) fn names_of(name: &str, number: Option<u64>) -> Result<(String, String), String> {
+    // The node's name can change, and all volumes here are this node's anyway.
+    let name = per_node::declared_name(name);
     let (project, short) = name.split_once('/').unwrap_or((NO_PROJECT, name));
     if !is_name(project) || !is_name(short) {
         return Err(format!("`{name}` is not a valid volume name"));

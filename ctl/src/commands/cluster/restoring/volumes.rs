@@ -19,7 +19,7 @@ use crate::{
 };
 use disco_core::logic::state::State;
 use disco_model::{
-    base::{ids::NodeId, shell},
+    base::{ids::NodeId, per_node, shell},
     services::condition::Reason,
 };
 use proto::{
@@ -30,7 +30,8 @@ use std::collections::BTreeMap;
 
 /// The volumes that are still assigned to a node of the old cluster.
 pub(super) fn volumes_awaiting_restore(status: &v1::Status) -> impl Iterator<Item = &v1::Volume> {
-    status.volumes.iter().filter(|volume| !status.nodes.iter().any(|node| node.id == volume.node))
+    let volumes = status.volumes.iter().filter(|volume| volume.removed_device.is_empty());
+    volumes.filter(|volume| !status.nodes.iter().any(|node| node.id == volume.node))
 }
 
 /// The volumes whose data is arriving from a backup. Until the data is complete, the status lists
@@ -74,6 +75,8 @@ pub(super) async fn fill(
     let without_node = without_node.map(|item| item.services).unwrap_or_default();
 
     // Start all transfers. A refusal for one volume does not stop the others.
+    let mut taken_names: Vec<String> = status.volumes.iter().map(|it| it.name.clone()).collect();
+    taken_names.extend(volumes_being_restored(&status).map(|it| it.name.clone()));
     for (volume, node) in assign_nodes(backup_state, &status) {
         let Some(backups) = newest_off_node_backup(volume) else { continue };
 
@@ -97,14 +100,19 @@ pub(super) async fn fill(
                 }
             };
 
+        // A node's own volume becomes that of its successor, unless the successor has one.
+        let on_successor = per_node::name_on(name, &node.name);
+        let is_renamed = per_node::is_per_node(name) && !taken_names.contains(&on_successor);
+        taken_names.extend(is_renamed.then(|| on_successor.clone()));
+
         let request = v1::VolumeFromCopy {
-            name: volume.name.clone(),
+            name: if is_renamed { on_successor } else { name.clone() },
             node: node.id.clone(),
             repository,
             import: random(),
             at_ms,
             snapshot: None,
-            is_failover: false,
+            is_failover: is_renamed,
         };
         match client.write(Op::VolumeFromCopy(request)).await {
             Ok(_) => {}
@@ -190,6 +198,12 @@ fn assign_nodes<'a>(
     let mut assignments = Vec::new();
     for volume in volumes_awaiting_restore(status) {
         if volumes_being_restored(status).any(|other| other.name == volume.name) {
+            continue;
+        }
+        if let Some(owner) =
+            status.nodes.iter().find(|it| per_node::belongs_to(&volume.name, &it.name))
+        {
+            assignments.push((volume, owner));
             continue;
         }
         let Some(old_id) = old_node(volume) else { continue };

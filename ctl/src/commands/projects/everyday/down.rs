@@ -12,7 +12,10 @@ use crate::{
         prompt::ask,
     },
 };
-use disco_model::{base::shell, projects::project::ProjectName};
+use disco_model::{
+    base::{per_node, shell},
+    projects::project::ProjectName,
+};
 use proto::v1::{self, project_write::Change, write_request::Op};
 use std::time::Duration;
 
@@ -59,8 +62,10 @@ pub async fn run(
         with_volumes
             && !awaits_restore(volume)
             && volume.used_by.iter().all(|user| names.contains(user))
-            && (is_private(&folder_modules, &project.short_name(&volume.name))
-                || stands_for_private(&folder_modules, &project, volume))
+            && (is_private(
+                &folder_modules,
+                &project.short_name(per_node::declared_name(&volume.name)),
+            ) || stands_for_private(&folder_modules, &project, volume))
     };
     let (trashed, retained): (Vec<_>, Vec<_>) =
         status.volumes.iter().filter(is_concerned).partition(goes_to_trash);

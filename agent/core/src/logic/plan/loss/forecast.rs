@@ -388,7 +388,8 @@ fn volumes(
 
     // Suggest one node for all the volumes if they fit, so that their services keep depending on a
     // single node.
-    let node_for_all = best_restore_node(input, volumes_on_node().map(|(name, _)| name), node).ok();
+    let movable = volumes_on_node().map(|(name, _)| name).filter(|name| state.may_fail_over(name));
+    let node_for_all = best_restore_node(input, movable, node).ok();
 
     let describe = |(name, volume): (&str, &VolumeRecord)| {
         let outcome = volume_outcome(after.state, name, volume);
@@ -458,7 +459,7 @@ fn why_no_failover(
 /// Returns whether the volume `name` has one of the two failover options, `mirrors` or `on_loss`.
 fn fails_over_by_option(state: &State, name: &str) -> bool {
     // `lease_ms` is how long a failover waits for a silent node. Only these two options set it.
-    state.volume_backup_options(name).lease_ms().is_some()
+    state.volume_backup_options(name).lease_ms().is_some() && state.may_fail_over(name)
 }
 
 /// Suggests a node on which a user could restore the volume `name` of the node `lost`, together
@@ -476,6 +477,9 @@ fn restore_on(
     preferred: Option<NodeId>,
 ) -> Result<NodeId, String> {
     let state = input.state;
+    if !state.may_fail_over(name) {
+        return Err("only a replacement of its node can use it, which `--to NODE` names".into());
+    }
     let group = state.used_together(name);
     let mut restored_on = None;
     for (name, volume) in group.iter().filter_map(|name| Some((*name, state.volume(name)?))) {

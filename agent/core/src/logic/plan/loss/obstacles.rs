@@ -22,9 +22,11 @@ use std::collections::BTreeSet;
 pub fn warnings(input: &PlanInput, project: &ProjectName, declared: &Declaration) -> Vec<String> {
     let Some(options) = &declared.backups else { return Vec::new() };
     let specs: Specs = declared.services.iter().map(|(name, spec)| (name.as_str(), spec)).collect();
-    let fails_over =
-        |spec: &ServiceSpec| spec.stateful_mounts().any(|name| has_failover_option(options, name));
-    if !declared.services.values().any(fails_over) {
+    let fails_over = |(service, spec): (&String, &ServiceSpec)| {
+        spec.stateful_mounts().any(|name| has_failover_option(options, name))
+            && input.state.may_fail_over_with(service, spec)
+    };
+    if !declared.services.iter().any(fails_over) {
         return Vec::new();
     }
 
@@ -36,7 +38,7 @@ pub fn warnings(input: &PlanInput, project: &ProjectName, declared: &Declaration
         let mut group = dependencies(spec, &specs);
         group.extend(databases_in_same_network(spec, &specs));
         group.insert(name.as_str());
-        if group.iter().filter_map(|name| declared.services.get(*name)).any(fails_over) {
+        if group.iter().filter_map(|name| declared.services.get_key_value(*name)).any(fails_over) {
             affected.extend(group);
         }
     }

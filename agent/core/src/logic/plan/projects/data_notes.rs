@@ -14,6 +14,7 @@ use disco_model::{
     base::{
         ids::NodeId,
         limits::{COPY_UNASKED_BYTES_MAX, LINKED_BACKUP_WAIT_MS},
+        per_node,
         units::{duration, size},
     },
     cluster::node::NodeRecord,
@@ -80,7 +81,12 @@ impl<'a> DataNotes<'a> {
 
         // A volume binds the service to the node that has it.
         let (task_node, filled_mounts) = self.mounts_filled_from_task(name);
-        if let Some(node) = task_node
+        if spec.has_per_node_volumes() {
+            if !filled_mounts.is_empty() {
+                notes.push(self.moved_files_note(name, &filled_mounts).into());
+            }
+            notes.extend(per_node_notes(self.project, container, old_container).map(Note::from));
+        } else if let Some(node) = task_node
             && !filled_mounts.is_empty()
         {
             notes.push(self.moved_files_note(name, &filled_mounts).into());
@@ -124,7 +130,8 @@ impl<'a> DataNotes<'a> {
     /// Returns the note that says that one task's files are moved into the volumes of `mounts`.
     fn moved_files_note(&self, name: &str, mounts: &[&Mount]) -> String {
         let paths: Vec<&str> = mounts.iter().map(|mount| mount.path.as_str()).collect();
-        let has_other_tasks = self.state.tasks_of(name).filter(|task| task.should_run).count() > 1;
+        let has_other_tasks = self.state.tasks_of(name).filter(|task| task.should_run).count() > 1
+            && !self.declaration.services[name].has_per_node_volumes();
         let others_warning =
             if has_other_tasks { " (the other tasks' files are lost)" } else { "" };
         format!(
@@ -225,6 +232,7 @@ impl<'a> DataNotes<'a> {
             if let MountSource::Volume(volume) = &mount.source
                 && new_volumes.contains(&volume.as_str())
                 && mount.tmpfs.is_none()
+                && !per_node::is_pattern(volume)
                 && self.state.renamed_to(volume).is_none()
             {
                 names.insert(format!("`{}`", self.project.short_name(volume)));
@@ -268,7 +276,8 @@ impl<'a> DataNotes<'a> {
             }
             // Renaming can keep the data only if an existing volume is replaced by a new volume.
             let is_old_a_volume = !old.starts_with('/') && self.state.volume(old).is_some();
-            let is_new_a_volume = !new.starts_with('/') && new_volumes.contains(&new);
+            let is_new_a_volume =
+                !new.starts_with('/') && !per_node::is_pattern(new) && new_volumes.contains(&new);
             changes.push(PlannedChange::VolumeLeft {
                 volume: self.project.short_volume_name(old).into_owned(),
                 service: self.project.short_name(name).into_owned(),
@@ -403,7 +412,7 @@ impl<'a> DataNotes<'a> {
             || self.state.tasks_of(name).any(|task| task.has_run());
         let mut pairs = Vec::new();
         for old in self.earlier_mounts(name).unwrap_or_default() {
-            let volume = self.state.volume(self.current_source(old));
+            let volume = self.state.volumes_for(self.current_source(old)).next().map(|(_, it)| it);
             let is_persistent = match &old.source {
                 // System paths of the node, such as sockets, hold no data of the service.
                 MountSource::Node(path) => !is_system(path),
@@ -430,7 +439,8 @@ impl<'a> DataNotes<'a> {
             pairs.map(|(old, next)| (self.current_source(old), self.current_source(next))),
         );
         pairs.retain(|(old, next)| {
-            old != next && self.merges.iter().all(|merge| merge.from != *old || merge.into != *next)
+            !per_node::covers(next, old)
+                && self.merges.iter().all(|merge| merge.from != *old || merge.into != *next)
         });
         pairs.dedup();
         pairs
@@ -491,8 +501,8 @@ impl<'a> DataNotes<'a> {
             // `is_filled` is set once a volume has got its first content. Older releases did not
             // record that, so also assume data if the service has ever run.
             let has_data =
-                state.volume(source).is_some_and(|volume| volume.is_filled.is_some() || has_run);
-            let is_still_used = spec.stateful_mounts().any(|used| used == source)
+                state.volumes_for(source).any(|(_, volume)| volume.is_filled.is_some() || has_run);
+            let is_still_used = spec.stateful_mounts().any(|used| per_node::covers(used, source))
                 || mounts(spec).any(|mount| self.current_source(mount) == source);
             // This apply may copy the volume's content into another volume (a merge). Then no data
             // is left behind.
@@ -535,7 +545,7 @@ impl<'a> DataNotes<'a> {
 
         let staying = || declared.iter().filter(|(name, _)| stays(name));
         let used_sources = || staying().flat_map(|(_, spec)| spec.stateful_mounts());
-        sources.retain(|(source, _)| used_sources().all(|used| used != *source));
+        sources.retain(|(source, _)| used_sources().all(|used| !per_node::covers(used, source)));
         sources
     }
 
@@ -709,6 +719,21 @@ impl<'a> DataNotes<'a> {
              data in the volume `{short}`"
         ))
     }
+}
+
+/// Returns a note for each volume of which `container` gets one on each node, unless
+/// `old_container` had that volume too. A user may expect the nodes to share the data.
+fn per_node_notes(
+    project: &ProjectName,
+    container: &ContainerSpec,
+    old_container: Option<&ContainerSpec>,
+) -> impl Iterator<Item = String> {
+    let is_new = |name: &&str| old_container.is_none_or(|old| old.volumes().all(|it| it != *name));
+    let volumes: BTreeSet<&str> = container.volumes().filter(is_new).collect();
+    volumes.into_iter().map(|volume| {
+        let name = project.short_name(per_node::declared_name(volume));
+        format!("each node has its own volume `{name}`, named `{name}@NODE`")
+    })
 }
 
 /// Returns a warning if the service stores data in the container itself instead of a volume, where

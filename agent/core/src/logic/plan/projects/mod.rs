@@ -5,6 +5,7 @@ pub(super) mod changes;
 pub(super) mod data_notes;
 pub(super) mod exposure;
 pub(super) mod first_project;
+pub(super) mod ignored_failover;
 pub(super) mod interruptions;
 mod summary;
 pub(super) mod users;

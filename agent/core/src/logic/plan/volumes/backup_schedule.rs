@@ -209,7 +209,7 @@ fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -
 fn needs_backup_although_new(state: &State, name: &str, volume: &VolumeRecord) -> bool {
     // With `on_loss`, data that has replaced other data is backed up at once, because a failover
     // will not restore the other data's backups.
-    let has_on_loss = state.volume_backup_options(name).restore_after_ms.is_some();
+    let has_on_loss = state.on_loss_ms(name).is_some();
     let is_urgent = has_on_loss && volume.is_filled == Some(true);
     state.repositories_of(volume.number).any(|(_, repository)| {
         let has_backup = repository.newest.is_some();

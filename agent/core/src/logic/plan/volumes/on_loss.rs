@@ -117,10 +117,7 @@ pub(in crate::logic::plan) fn backup_age_ms(
 pub(in crate::logic::plan) fn volumes_with_on_loss<'a>(
     input: &'a PlanInput,
 ) -> impl Iterator<Item = (&'a str, &'a VolumeRecord)> {
-    input
-        .state
-        .volumes()
-        .filter(|(name, _)| input.state.volume_backup_options(name).restore_after_ms.is_some())
+    input.state.volumes().filter(|(name, _)| input.state.on_loss_ms(name).is_some())
 }
 
 /// Returns the change that restores the volume `name` from its backup onto another node, because

@@ -49,8 +49,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
 /// or moving one to the node that stands by for the project's other volumes.
 fn next_change(input: &PlanInput) -> Option<VolumeChange> {
     for (_, standby) in input.state.standbys() {
-        let has_on_loss =
-            input.state.volume_backup_options(&standby.name).restore_after_ms.is_some();
+        let has_on_loss = input.state.on_loss_ms(&standby.name).is_some();
         if !has_on_loss || is_useless(input, standby) {
             return Some(VolumeChange::Standby { name: standby.name.clone(), node: None });
         }

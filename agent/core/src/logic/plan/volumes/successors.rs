@@ -119,7 +119,7 @@ impl<'a> Takeover<'a> {
     /// The error says why there is none.
     fn candidates(&self) -> Result<Vec<&'a NodeRecord>, String> {
         let state = self.input.state;
-        let ready = state.nodes.values().filter(|node| {
+        let ready = state.servers().filter(|node| {
             node.id != self.from
                 && state.takes_tasks(node)
                 && self.input.is_alive_and_reachable(node)

@@ -111,6 +111,6 @@ pub(in crate::logic::plan) fn is_used_by_stopping_task(
             .services
             .get(&task.service)
             .and_then(|service| service.specs.get(&task.version));
-        spec.is_none_or(|spec| spec.stateful_mounts().any(|name| name == volume))
+        spec.is_none_or(|spec| input.state.mounts_on(spec, node, volume))
     })
 }

@@ -105,5 +105,7 @@ fn may_get_lease(node: NodeId, state: &State) -> bool {
                 .tasks_of(&task.service)
                 .any(|successor| successor.should_run && successor.number > task.number)
     });
-    !is_replaced && state.nodes.get(&node).is_some_and(|node| node.state != NodeState::Lost)
+    // The orders of a device ask for no lease.
+    !is_replaced
+        && state.nodes.get(&node).is_some_and(|it| it.state != NodeState::Lost && !it.is_device())
 }

@@ -357,6 +357,9 @@ impl State {
             "removed from the cluster"
         };
         self.event("node.left", &node.name, text);
+        if node.is_device() {
+            self.keep_volumes_of_removed(&node);
+        }
         self.forget_trashed_on(id);
         CommandOutcome::Done
     }

@@ -190,7 +190,11 @@ impl State {
         // `missing.images` has the name and digest of each image that has not arrived yet.
         let images = images_of(spec).filter_map(|image| missing.images.get(&image));
         items.extend(images.map(|(name, _digest)| MissingItem::Image(name)));
-        let volumes = spec.stateful_mounts().filter(|name| self.is_volume_missing(name));
+        // A global service waits for the volumes of all servers, because any node may get one.
+        let volumes = spec.stateful_mounts().flat_map(|mount| self.volumes_for(mount));
+        let volumes =
+            volumes.filter(|(name, it)| !self.is_on_device(it) && self.is_volume_missing(name));
+        let volumes = volumes.map(|(name, _)| name);
         items.extend(volumes.map(MissingItem::of_volume));
         for (path, _is_writable) in spec.host_paths() {
             // If `/srv` is missing, a mount of `/srv/data` must wait too. Also search the missing
@@ -363,7 +367,8 @@ impl State {
 
     pub(in crate::logic::state) fn is_volume_missing(&self, name: &str) -> bool {
         let Some(missing) = self.missing() else { return false };
-        self.volume(name).is_some_and(|volume| volume.number <= missing.last_volume)
+        self.volume(name)
+            .is_some_and(|it| it.number <= missing.last_volume && it.removed_device.is_none())
     }
 
     fn missing_volumes(&self) -> impl Iterator<Item = &str> {

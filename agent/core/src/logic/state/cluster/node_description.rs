@@ -76,8 +76,8 @@ impl State {
             Err(reason) => CommandOutcome::refused("invalid", reason),
             Ok(None) => CommandOutcome::Done,
             Ok(Some((name, labels))) => {
-                let node = self.nodes.get_mut(&id).expect("just seen");
-                (node.name, node.labels) = (name, labels);
+                self.nodes.get_mut(&id).expect("just seen").labels = labels;
+                self.rename_node(id, name);
                 CommandOutcome::Done
             }
         }
@@ -90,9 +90,9 @@ impl State {
             return;
         }
         if let Some(lost) =
-            self.nodes.values_mut().find(|node| node.name == name && node.state == NodeState::Lost)
+            self.nodes.values().find(|node| node.name == name && node.state == NodeState::Lost)
         {
-            lost.name = name_with_id_suffix(name, lost.id);
+            self.rename_node(lost.id, name_with_id_suffix(name, lost.id));
         }
     }
 }

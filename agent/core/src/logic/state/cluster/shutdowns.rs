@@ -48,8 +48,7 @@ impl State {
     /// managers' announcements then stand in for the workers'.
     fn announcement_protects_volume(&self, id: NodeId, node: &NodeRecord) -> bool {
         let is_manager = node.member.is_some();
-        let is_restored_on_loss =
-            |volume: &str| self.volume_backup_options(volume).restore_after_ms.is_some();
+        let is_restored_on_loss = |volume: &str| self.on_loss_ms(volume).is_some();
         self.volumes()
             .any(|(name, volume)| (volume.node == id || is_manager) && is_restored_on_loss(name))
     }

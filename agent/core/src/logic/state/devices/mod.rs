@@ -3,6 +3,8 @@
 
 mod placement;
 
+mod volumes;
+
 use crate::logic::state::State;
 use disco_model::{base::ids::NodeId, cluster::node::NodeRecord};
 

@@ -15,7 +15,7 @@ use crate::logic::{
     },
 };
 use disco_model::{
-    base::codec::fingerprint,
+    base::{codec::fingerprint, per_node},
     projects::{
         project::ProjectName,
         script::{Declaration, ModuleSet},
@@ -433,7 +433,9 @@ impl State {
 
     /// Whether the volume exists, or can still be restored from the trash.
     fn has_data(&self, volume: &str) -> bool {
-        self.volume(volume).is_some()
-            || self.trashed_volumes().any(|old| old.name == volume && !old.is_expired)
+        self.volumes_for(volume).next().is_some()
+            || self
+                .trashed_volumes()
+                .any(|old| per_node::covers(volume, &old.name) && !old.is_expired)
     }
 }

@@ -415,7 +415,7 @@ impl State {
         let is_merged =
             |name: &str| merges.iter().any(|merge| merge.from == name || merge.into == name);
         let is_plain_volume = |name: &&str| !name.starts_with('/') && !is_merged(name);
-        let exists = |name: &str| self.volume(name).is_some();
+        let exists = |name: &str| self.volumes_for(name).next().is_some();
         let declared_volumes =
             || declaration.services.values().flat_map(ServiceSpec::stateful_mounts);
         let is_declared = |name: &str| declared_volumes().any(|declared| declared == name);

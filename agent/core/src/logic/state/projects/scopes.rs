@@ -38,6 +38,8 @@ impl State {
         let environment_rules = self.claim_rules(project, version, &declaration.services);
         self.share_with_projects(project, &scope, &environment_rules, permissions, declaration);
 
+        self.add_image_volumes_on_devices(project, version, declaration);
+
         // A partial deploy skips some services, which the declaration calls untouched. Include them
         // for now, because the other services may share folders with them.
         let skipped = self.untouched_services(project, version, &scope, declaration);

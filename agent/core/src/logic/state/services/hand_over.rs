@@ -7,7 +7,7 @@
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
-    base::ids::NodeId,
+    base::{ids::NodeId, per_node},
     services::{
         container::Mount,
         service::{ServiceSpec, service_of_one_off},
@@ -60,34 +60,33 @@ impl State {
         service: &'s str,
         next_spec: &'a ServiceSpec,
     ) -> Option<(&'s TaskRecord, Vec<&'a Mount>)> {
-        let new_container = next_spec.container.as_ref()?;
-        for task in self.tasks_of(service) {
-            let is_kept = task.should_run || task.files_for_successor.is_some();
-            let has_files = is_kept && task.has_run() && self.nodes.contains_key(&task.node);
-            if !has_files {
-                continue;
-            }
-            let Some(old_container) = self.spec_of(task).and_then(|spec| spec.container.as_ref())
-            else {
-                continue;
-            };
-            let mounts_over_old_files =
-                new_container.mounts_needing_old_files(old_container).into_iter();
-            let mounts: Vec<&Mount> = mounts_over_old_files
-                .filter(|mount| self.can_receive_files(mount, task.node))
-                .collect();
-            if !mounts.is_empty() {
-                return Some((task, mounts));
-            }
+        self.tasks_of(service).find_map(|task| Some((task, self.mounts_to_fill(task, next_spec)?)))
+    }
+
+    /// Returns the mounts of `next_spec` whose volumes get files from the container of `task`, if
+    /// there are any.
+    fn mounts_to_fill<'a>(
+        &self,
+        task: &TaskRecord,
+        next_spec: &'a ServiceSpec,
+    ) -> Option<Vec<&'a Mount>> {
+        let is_kept = task.should_run || task.files_for_successor.is_some();
+        if !is_kept || !task.has_run() || !self.nodes.contains_key(&task.node) {
+            return None;
         }
-        None
+        let old_container = self.spec_of(task)?.container.as_ref()?;
+        let mut mounts = next_spec.container.as_ref()?.mounts_needing_old_files(old_container);
+        mounts.retain(|mount| self.can_receive_files(mount, task.node));
+        (!mounts.is_empty()).then_some(mounts)
     }
 
     /// Whether the volume of `mount` can receive files from a container on `node`. The volume must
     /// not exist yet, or be on that node and still be unfilled. A mount of a single file or folder
     /// within a volume can join that volume at any time.
     fn can_receive_files(&self, mount: &Mount, node: NodeId) -> bool {
-        let Some(volume) = mount.source.volume().and_then(|name| self.volume(name)) else {
+        let Some(name) = mount.source.volume() else { return true };
+        let mut volumes = self.volumes_for(name).map(|(_, volume)| volume);
+        let Some(volume) = volumes.find(|it| it.node == node || !per_node::is_pattern(name)) else {
             return true;
         };
         let is_path_within_volume = mount.location_in_volume().is_some();
@@ -103,12 +102,13 @@ impl State {
     pub(super) fn mark_hand_overs(&mut self, name: &str, is_restart: bool) {
         let Some(service) = self.services.get(name) else { return };
         let next_spec = service.spec().clone();
-        // The donor is the task whose container has files that belong in a new volume.
-        let donor = self
-            .task_with_files_for_volumes(name, &next_spec)
-            .map(|(task, _)| (task.number, task.node));
+        // A donor is a task whose container has files that belong in a new volume. There is one,
+        // unless each node gets its own volume.
+        let donors_max = if next_spec.has_per_node_volumes() { usize::MAX } else { 1 };
+        let donors = self.tasks_of(name).filter(|it| self.mounts_to_fill(it, &next_spec).is_some());
+        let donors: Vec<_> = donors.take(donors_max).map(|task| (task.number, task.node)).collect();
         for task in self.tasks.values_mut().filter(|task| task.service == name) {
-            let is_donor = donor.is_some_and(|(number, _)| number == task.number);
+            let is_donor = donors.contains(&(task.number, task.node));
             task.files_for_successor = if is_donor {
                 Some(HandOver::Volumes)
             } else if passes_all_files(task, service, is_restart) {
@@ -117,7 +117,7 @@ impl State {
                 None
             };
         }
-        if let Some((_, node)) = donor {
+        for (_, node) in donors {
             // Create the volumes on the donor's node, so that the successor is placed there too. If
             // they cannot be created there, the leader reports why the update waits.
             let _ = self.place_volumes(&next_spec, node);
@@ -172,8 +172,8 @@ impl State {
                 // run on this node. That is so in three cases: the node accepts new tasks; the
                 // service has a volume here, and so cannot go elsewhere; or the successor exists
                 // already (`is_followed`).
-                let has_volume_on_node = service
-                    .spec()
+                let has_volume_on_node = self
+                    .spec_on(service.spec(), task.node)
                     .stateful_mounts()
                     .any(|name| self.volume(name).is_some_and(|volume| volume.node == task.node));
                 let is_followed = self.tasks_of(&task.service).any(|successor| {
@@ -197,11 +197,26 @@ impl State {
         name: &str,
         spec: &ServiceSpec,
     ) -> Option<&'a str> {
+        // A global service waits on each node by itself.
+        if spec.has_per_node_volumes() {
+            None
+        } else {
+            self.service_filling_volume_on(name, spec, None)
+        }
+    }
+
+    /// Like [`State::service_filling_shared_volume`]. `node` limits the search to that node.
+    pub(in crate::logic::state) fn service_filling_volume_on<'a>(
+        &'a self,
+        name: &str,
+        spec: &ServiceSpec,
+        node: Option<NodeId>,
+    ) -> Option<&'a str> {
         let has_volumes = spec.stateful_mounts().next().is_some();
         if !has_volumes {
             return None;
         }
-        for task in self.tasks.values() {
+        for task in self.tasks.values().filter(|task| node.is_none_or(|node| node == task.node)) {
             if task.files_for_successor != Some(HandOver::Volumes) || task.service == name {
                 continue;
             }

@@ -83,7 +83,14 @@ impl State {
         // has stored how to stop them.
         let spec = service.and_then(|service| service.specs.get(&task.version));
         let wanted = task.should_run && spec.is_some();
-        let mut spec = spec.cloned().unwrap_or_default().without_range();
+        let spec = spec.map(|spec| self.spec_on(spec, task.node).into_owned());
+        let mut spec = spec.unwrap_or_default().without_range();
+        // Nothing takes over from a device, so its tasks run on while it is offline.
+        if self.is_device(task.node)
+            && let Some(container) = &mut spec.container
+        {
+            container.lease_ms = None;
+        }
         spec.restart = self.restart_for_order(task, &spec);
 
         // Describe the task's volumes.
@@ -226,7 +233,10 @@ impl State {
 
         // By default, a Compose service stops its old task first, as it does under Docker.
         let is_compose_default = !spec.update.start_first && spec.is_from_compose();
+        let has_data_on_each_node = self.allows(kinds::DEVICES)
+            && (spec.has_per_node_volumes() || spec.exclusive_folders().next().is_some());
         needs_volume_on_node
+            || has_data_on_each_node
             || reserves_resources
             || is_compose_default
             || service.stops_first_for_memory()

@@ -129,8 +129,13 @@ impl State {
             };
 
         // Add `name` itself last, in case no service uses it.
-        let candidates =
-            services.iter().flat_map(|service| service.spec().stateful_mounts()).chain([name]);
+        let Some(own) = self.volume(name) else { return Vec::new() };
+        let specs: Vec<_> = services.iter().map(|it| self.spec_on(it.spec(), own.node)).collect();
+        let candidates = specs.iter().flat_map(|spec| spec.stateful_mounts()).chain([name]);
+        // A device is often off, so no backup of another node's volume goes with its own.
+        let is_within_reach = |other: &VolumeRecord| {
+            other.node == own.node || !(self.is_on_device(own) || self.is_on_device(other))
+        };
         let mut seen = BTreeSet::new();
         let mut group = Vec::new();
         for candidate in candidates {
@@ -139,6 +144,7 @@ impl State {
                 && seen.insert(candidate)
                 && !self.is_volume_missing(candidate)
                 && let Some(volume) = self.volume(candidate)
+                && is_within_reach(volume)
             {
                 group.push((candidate.to_owned(), volume.clone()));
             }

@@ -67,13 +67,14 @@ impl State {
     /// if one is empty now. The value says whether that was more data than programs delete by
     /// themselves.
     ///
-    /// A volume with `backup: false` may be emptied at any time, and is left out.
+    /// A volume with `backup: false` may be emptied at any time, and is left out. So is one on a
+    /// device, which often only buffers data until it is sent.
     pub(in crate::logic::state) fn volumes_with_data(
         &self,
         spec: &ServiceSpec,
     ) -> BTreeMap<u64, bool> {
         let had_data = |name: &str| {
-            let number = self.volume(name)?.number;
+            let number = self.volume(name).filter(|volume| !self.is_on_device(volume))?.number;
             // Only volumes with regular backups count.
             self.volume_backup_options(name).every_ms?;
             let bytes = self.backed_up_bytes(number)?;
@@ -240,6 +241,7 @@ impl State {
         }
         let Some(service) = self.services.get(&task.service) else { return };
         let Some(spec) = service.specs.get(&task.version) else { return };
+        let spec = self.spec_on(spec, task.node);
         let Some(volumes) = &mut self.volumes else { return };
         for name in spec.stateful_mounts() {
             if let Some(volume) = volumes.by_name.get_mut(name) {
@@ -264,8 +266,7 @@ impl State {
                 .services
                 .get(&task.service)
                 .and_then(|service| service.specs.get(&task.version));
-            task.should_run
-                && spec.is_some_and(|spec| spec.stateful_mounts().any(|name| name == volume))
+            task.should_run && spec.is_some_and(|spec| self.mounts_on(spec, task.node, volume))
         })
     }
 }

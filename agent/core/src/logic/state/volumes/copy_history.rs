@@ -178,7 +178,12 @@ impl State {
     fn detect_data_loss(&self, volume: u64, new_backup: &BackupRecord) -> Option<u64> {
         // Some volumes shrink on purpose, like a queue that is emptied. A size that a user has
         // accepted as normal does not count as a loss.
-        let shrinkage = self.volume_by_number(volume).and_then(|(_, it)| it.shrinkage.as_ref());
+        let record = self.volume_by_number(volume).map(|(_, record)| record);
+        // A device often only buffers data until it is sent.
+        if record.is_some_and(|record| self.is_on_device(record)) {
+            return None;
+        }
+        let shrinkage = record.and_then(|record| record.shrinkage.as_ref());
         if shrinkage.is_some_and(|shrinkage| shrinkage.allows(new_backup)) {
             return None;
         }

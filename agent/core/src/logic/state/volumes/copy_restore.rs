@@ -30,12 +30,13 @@
 // the new volume's folder. If the listing of the backup's root folder is damaged, nothing can be
 // restored from that backup.
 
+use super::copies::BackupCause;
 use crate::logic::{
     kinds,
     state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
-    base::{ids::NodeId, limits::NAME_BYTES_MAX},
+    base::{ids::NodeId, limits::NAME_BYTES_MAX, per_node},
     volumes::{
         copies::{BackupRef, LATEST, Repository, SourceBackup},
         volume::TrashedVolume,
@@ -61,18 +62,8 @@ impl State {
         is_failover: Option<bool>,
     ) -> CommandOutcome {
         let snapshot = self.repository(repository).and_then(|source| source.snapshot(at_ms));
-        let outcome =
-            self.begin_restore_of_snapshot(name, node, repository, restore_id, at_ms, snapshot);
-
-        // Store the flag with the new volume. The call above has just taken that volume's number
-        // from the counter `last`.
-        let new_number = self.volumes.as_ref().map_or(0, |volumes| volumes.last);
-        if outcome == CommandOutcome::Done
-            && let Some(source) = self.restore_source_mut(new_number)
-        {
-            source.is_failover = is_failover;
-        }
-        outcome
+        let backup = (at_ms, snapshot);
+        self.begin_restore_of_snapshot(name, node, repository, restore_id, backup, is_failover)
     }
 
     /// Begins to restore the volume `name` from the backup `snapshot` of `repository`, into a new
@@ -88,8 +79,8 @@ impl State {
         node: NodeId,
         repository: u64,
         import: u64,
-        at_ms: Option<u64>,
-        snapshot: Option<String>,
+        (at_ms, snapshot): (Option<u64>, Option<String>),
+        is_failover: Option<bool>,
     ) -> CommandOutcome {
         let Some(source) = self.repository(repository).filter(|source| !source.is_obsolete) else {
             return CommandOutcome::refused(
@@ -115,12 +106,24 @@ impl State {
         }
 
         let current_number = self.volume(&name).map_or(0, |volume| volume.number);
-        if current_number != 0 && current_number != source.volume {
+        // The replacement of a node has usually begun a volume of its own, which must give way.
+        let is_for_replacement = is_failover.is_some()
+            && per_node::is_per_node(&name)
+            && per_node::covers(&per_node::pattern(&name), source.volume_name());
+        if current_number != 0 && current_number != source.volume && !is_for_replacement {
             let name = bounded(&name, NAME_BYTES_MAX);
             return CommandOutcome::refused(
                 "taken",
                 format!("there is another volume {name}; `disco volume rm` puts it into the trash"),
             );
+        }
+
+        // A removed per-node volume has left only its name, which says whose data it was.
+        let is_own_data = source.volume_name() == name
+            && self.nodes.get(&node).is_some_and(|node| per_node::belongs_to(&name, &node.name));
+        let backed_up = self.volume(source.volume_name());
+        if !is_own_data && let Err(refused) = self.check_may_receive(&name, node, backed_up) {
+            return refused;
         }
 
         let now = self.stamp_ms;
@@ -142,7 +145,7 @@ impl State {
                     together: Vec::new(),
                     is_filled: false,
                     began_with,
-                    is_failover: None,
+                    is_failover,
                 });
                 new.record.restored_ms = restored_ms;
                 CommandOutcome::Done
@@ -207,11 +210,33 @@ impl State {
         // In a failover, the restore replaces the volume of a lost node. The services keep their
         // current code, but the backup may have an older database schema. So run their migration
         // commands again, and restart the services that may migrate the schema when they start.
-        if source.is_failover.is_some() {
+        // One node's own volume is no reason to restart a global service everywhere.
+        if source.is_failover.is_some() && per_node::is_per_node(&name) {
+            self.finish_replacement(&name, source.repository);
+        } else if source.is_failover.is_some() {
             self.request_reruns(&name);
             self.request_failover_restarts(&name);
         }
         CommandOutcome::Done
+    }
+
+    /// Gives up the per-node volume whose backup in `repository` has become the volume `name` of
+    /// another node, so that a repeated `disco node restore` does not replace that volume again.
+    fn finish_replacement(&mut self, name: &str, repository: u64) {
+        let old_name = self.repository(repository).map(|it| it.volume_name().to_owned());
+        let Some(old_name) = old_name.filter(|old_name| old_name != name) else { return };
+        if let Some(old) = self.volume(&old_name).map(|old| old.number)
+            && self.move_volume_to_trash(&old_name).is_ok()
+        {
+            // If its node returns, it may have later writes.
+            let trashed = &mut self.volumes.get_or_insert_default().trashed;
+            trashed.entry(old).and_modify(|old| old.never_expires = true);
+            self.orphan_backups(old);
+        }
+        // The old volume's backups now expire, so the data needs one under its new name.
+        if self.volume_backup_options(name).every_ms.is_some() {
+            self.request_backup(name, None, BackupCause::Change);
+        }
     }
 
     /// Switches a restore to the next older backup after finding damage, unless a user has chosen
@@ -252,7 +277,7 @@ impl State {
         }
 
         // No intact backup is left. If the restore would replace the original volume, give up.
-        if first_repository.volume_name() == new.name {
+        if first_repository.volume_name() == new.name || tried.is_failover.is_some() {
             return None;
         }
         // The user restores under another name, so the original is not at risk. As a last attempt,

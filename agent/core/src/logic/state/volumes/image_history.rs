@@ -8,6 +8,7 @@
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
+    base::per_node,
     projects::rollback::VolumeWriter,
     services::{
         migration::migration_name,
@@ -38,7 +39,7 @@ impl State {
         if !is_first_run || !self.allows(kinds::FAILED_UPDATES) {
             return;
         }
-        let Some(spec) = self.spec_of(task) else { return };
+        let Some(spec) = self.spec_on_node_of(task) else { return };
 
         // A one-off task, such as a migration, counts for the service from which it was derived.
         let service = service_of_one_off(&task.service).unwrap_or(&task.service);
@@ -82,9 +83,9 @@ impl State {
         let rollback_image = service
             .rollback_target()
             .and_then(|version| service.specs[&version].image_fingerprint());
-        for volume in
-            service.spec().writable_mounts().into_iter().map(str::to_owned).collect::<Vec<_>>()
-        {
+        let mounts = service.spec().writable_mounts().into_iter();
+        let volumes = mounts.flat_map(|mount| self.volumes_for(mount));
+        for volume in Vec::from_iter(volumes.map(|(name, _)| name.to_owned())) {
             let Some(writers) = self.writers_mut(&volume) else { continue };
             let Some(current_index) = position_of_writer(writers, name, image) else { continue };
             let stays = |(index, writer): &(usize, VolumeWriter)| {
@@ -124,13 +125,16 @@ impl State {
         // may have started without a report. That includes the migration job, which may write until
         // it ends, even after it was told to stop.
         let migration_job = migration_name(name);
-        let possibly_changed: Vec<&str> = self
+        let other_specs: Vec<_> = self
             .tasks_of(name)
             .chain(self.tasks_of(&migration_job))
             .filter(|task| self.may_run_unreported(task, &migration_job))
-            .filter_map(|task| self.spec_of(task))
+            .filter_map(|task| self.spec_on_node_of(task))
             .filter(|spec| spec.image_fingerprint() != old_spec.image_fingerprint())
-            .flat_map(ServiceSpec::writable_mounts)
+            .collect();
+        let possibly_changed: Vec<&str> = other_specs
+            .iter()
+            .flat_map(|spec| spec.writable_mounts())
             .map(|volume| self.name_in_rollback(volume))
             .collect();
 
@@ -139,8 +143,17 @@ impl State {
             possibly_changed.contains(volume)
                 || self.first_newer_writer(name, old_spec, volume).is_some()
         };
-        let volumes = old_spec.stateful_mounts().map(|volume| self.name_in_rollback(volume));
-        volumes.filter(is_changed).map(str::to_owned).collect()
+        let mut volumes = Vec::new();
+        for mount in old_spec.stateful_mounts() {
+            if per_node::is_pattern(mount) {
+                // A device must get back to a working version without a visit or a restore.
+                let on_servers = self.volumes_for(mount).filter(|(_, it)| !self.is_on_device(it));
+                volumes.extend(on_servers.map(|(name, _)| name));
+            } else {
+                volumes.push(self.name_in_rollback(mount));
+            }
+        }
+        volumes.into_iter().filter(is_changed).map(str::to_owned).collect()
     }
 
     /// Whether the task may write to its volumes although its node has not reported that it runs. A
@@ -155,8 +168,8 @@ impl State {
 
     /// Whether the image of this spec is known to have run on one of its volumes.
     pub(crate) fn has_run_before(&self, name: &str, spec: &ServiceSpec) -> bool {
-        let mut lists =
-            spec.stateful_mounts().filter_map(|volume| self.volume(volume)?.writers.as_ref());
+        let volumes = spec.stateful_mounts().flat_map(|mount| self.volumes_for(mount));
+        let mut lists = volumes.filter_map(|(_, volume)| volume.writers.as_ref());
         lists.any(|writers| {
             spec.image_fingerprint()
                 .is_some_and(|image| position_of_writer(writers, name, image).is_some())

@@ -5,7 +5,7 @@
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
-    base::{ids::NodeId, shell},
+    base::{ids::NodeId, per_node, shell},
     projects::{
         project::ProjectName,
         script::{Declaration, ModuleSet},
@@ -33,8 +33,14 @@ impl State {
             .unwrap_or_default();
         let services = self.services.values().filter(|service| project.owns(&service.name));
         paths.extend(services.flat_map(|service| volume_root_paths(service.spec())));
-        paths.retain(|path, _| self.volume(&project.full_name(&volume_name(path))).is_some());
+        paths.retain(|path, _| self.has_volume_for_path(project, path));
         paths
+    }
+
+    /// Whether the project's `path`, like `./data`, has a volume, or has one on some node.
+    pub(crate) fn has_volume_for_path(&self, project: &ProjectName, path: &str) -> bool {
+        let name = project.full_name(&volume_name(path));
+        self.volume(&name).is_some() || self.volumes_for(&per_node::pattern(&name)).next().is_some()
     }
 
     /// Completes a declaration with what only the cluster knows. Names in the declaration must
@@ -91,7 +97,8 @@ impl State {
         deployed_spec: Option<&ServiceSpec>,
     ) {
         let deployed = deployed_spec.and_then(|spec| same_mount_in(spec, files));
-        let has_volume = files.volume.as_ref().is_some_and(|volume| self.volume(volume).is_some());
+        let has_volume =
+            files.volume.as_ref().is_some_and(|it| self.volumes_for(it).next().is_some());
 
         // A consent restarts the service, so a file without a volume takes one only while an edit
         // is held back. Otherwise it keeps the consent that its content was deployed with.
@@ -272,6 +279,9 @@ impl State {
             } else {
                 relative_path
             };
+            if per_node::is_per_node(&outer_volume) {
+                return None;
+            }
             Some(VolumeMerge { from, from_number, into: outer_volume, subpath: subpath.to_owned() })
         };
         candidate_paths.iter().filter_map(merge_for).collect()
@@ -389,7 +399,7 @@ impl State {
         };
 
         let stores_project_path = local_files(spec).any(|files| files.location_in_volume.is_some());
-        if old_container_node.is_none() && !stores_project_path {
+        if spec.has_per_node_volumes() || (old_container_node.is_none() && !stores_project_path) {
             return Ok(());
         }
 

@@ -134,6 +134,14 @@ impl State {
             });
         };
 
+        if to != from {
+            for (name, volume) in self.volumes_used_with(name, from) {
+                if let Err(refused) = self.check_may_receive(name, to, Some(volume)) {
+                    return refused;
+                }
+            }
+        }
+
         // A host path that exists on every node needs no copy, so only its record is reassigned.
         let was_reassigned = self.is_present(to) && self.reassign_node_local_path(name, to);
         if was_reassigned {

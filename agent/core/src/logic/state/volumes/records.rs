@@ -16,7 +16,7 @@ use disco_model::{
     base::{
         ids::NodeId,
         limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
-        shell,
+        per_node, shell,
     },
     refusal::RefusalReason,
     services::{service::ServiceSpec, service_record::ServiceRecord},
@@ -103,11 +103,13 @@ impl State {
             .map(|service| service.name.as_str())
     }
 
-    /// Returns [`State::users_of_volume`] for each volume that has users, in one pass.
+    /// Returns [`State::users_of_volume`] for each existing volume that has users, in one pass.
     pub(crate) fn users_by_volume(&self) -> BTreeMap<&str, BTreeSet<&str>> {
         let mut users = BTreeMap::<&str, BTreeSet<&str>>::new();
         for service in self.services.values() {
-            for volume in service.specs.values().flat_map(|spec| spec.stateful_mounts()) {
+            let mounts = service.specs.values().flat_map(|spec| spec.stateful_mounts());
+            let mounts: BTreeSet<&str> = mounts.collect();
+            for (volume, _) in mounts.into_iter().flat_map(|mount| self.volumes_for(mount)) {
                 if self.service_uses_volume(service, volume) {
                     users.entry(volume).or_default().insert(&service.name);
                 }
@@ -121,6 +123,21 @@ impl State {
         let mounts_volume = |spec: &ServiceSpec| spec.stateful_mounts().any(|name| name == volume);
         if mounts_volume(service.spec()) {
             return true;
+        }
+
+        // A global service uses a node's own volume if it runs there, or is meant to.
+        if per_node::is_per_node(volume)
+            && let Some(node) = self.volume(volume).and_then(|it| self.nodes.get(&it.node))
+        {
+            let mounts_here = |spec: &ServiceSpec| self.mounts_on(spec, node.id, volume);
+            let is_meant_to_run = mounts_here(service.spec())
+                && !node.drained
+                && self.may_run(node, &service.name, service.spec());
+            let tasks = self.tasks.on(node.id).filter(|task| task.service == service.name);
+            return is_meant_to_run
+                || tasks
+                    .filter_map(|task| service.specs.get(&task.version))
+                    .any(|it| mounts_here(it));
         }
 
         // Skip the search through the tasks if no stored version mounts the volume.
@@ -271,7 +288,8 @@ impl State {
         &self,
         node: NodeId,
     ) -> Result<(), CommandOutcome> {
-        if self.destroying {
+        // A stolen device must go at once. Its volumes' records and backups stay.
+        if self.destroying || self.is_device(node) {
             return Ok(());
         }
         let Some(reason) = self.describe_data_on(node) else { return Ok(()) };
@@ -289,6 +307,8 @@ impl State {
             )
         } else if wants_specific_advice && let Some(obstacle) = self.obstacle_to_removal(node) {
             obstacle.way_out
+        } else if has_volumes && self.volumes_on(node).all(per_node::is_per_node) {
+            "the volumes of global services do not move, and `disco volume rm` removes them".into()
         } else {
             "`disco node drain NODE --volumes` moves volumes and backups away".into()
         };
@@ -306,6 +326,7 @@ impl State {
         spec: &ServiceSpec,
         node: NodeId,
     ) -> Result<(), CommandOutcome> {
+        let spec = &*self.spec_on(spec, node);
         if let Some(name) = self.needed_volume_on_other_node(spec, node) {
             return Err(CommandOutcome::refused(
                 "stale",

@@ -2,14 +2,18 @@
 //! changes, the tasks that use the volume must be replaced.
 
 use crate::logic::state::{State, services::declarations::VersionCause};
-use disco_model::services::{service_record::Rollout, task::TaskState};
+use disco_model::{
+    base::per_node,
+    services::{service_record::Rollout, task::TaskState},
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
     /// Returns the size limit in bytes of the volume with this full name, or `None` if it has no
     /// limit or is on a cloud disk.
     pub fn size_of(&self, volume: &str) -> Option<u64> {
-        let size = *self.project_backup_options(volume)?.sizes.get(volume)?;
+        let sizes = &self.project_backup_options(volume)?.sizes;
+        let size = *sizes.get(per_node::declared_name(volume))?;
         if self.disk_of(volume).is_some() { None } else { Some(size) }
     }
 
@@ -27,6 +31,9 @@ impl State {
     /// the result of `volume_sizes` from before the change.
     pub(in crate::logic::state) fn replace_resized(&mut self, before: &BTreeMap<String, u64>) {
         let current = self.volume_sizes();
+        let resized: BTreeSet<&String> = (before.keys().chain(current.keys()))
+            .filter(|name| before.get(*name) != current.get(*name))
+            .collect();
         let mut services = BTreeSet::new();
         for task in self
             .tasks
@@ -38,7 +45,8 @@ impl State {
                 .get(&task.service)
                 .and_then(|service| service.specs.get(&task.version));
             if spec.is_some_and(|spec| {
-                spec.stateful_mounts().any(|name| before.get(name) != current.get(name))
+                spec.stateful_mounts()
+                    .any(|mount| resized.iter().any(|it| per_node::covers(mount, it)))
             }) {
                 // The size can change only while no task uses the volume. So stop all these tasks
                 // at once. Leaving this to each service's update would not work, because the

@@ -16,6 +16,7 @@ use disco_model::{
     base::{
         ids::NodeId,
         limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
+        per_node,
         units::utc,
     },
     projects::project::ProjectName,
@@ -97,8 +98,8 @@ impl State {
                     node,
                     repository,
                     import,
-                    Some(at_ms),
-                    Some(snapshot),
+                    (Some(at_ms), Some(snapshot)),
+                    None,
                 ),
             VolumeChange::CopyIsLarge(repository) => self.record_large_backup(repository),
             VolumeChange::Filled(number) => self.finish_restore(number),
@@ -195,14 +196,9 @@ impl State {
 
     /// Stops the tasks that use the volume `name` and pass `should_stop`.
     pub(super) fn stop_users_if(&mut self, name: &str, should_stop: impl Fn(&TaskRecord) -> bool) {
-        for task in self.tasks.values_mut().filter(|task| should_stop(task)) {
-            let spec = self
-                .services
-                .get(&task.service)
-                .and_then(|service| service.specs.get(&task.version));
-            let uses_volume =
-                spec.is_some_and(|spec| spec.stateful_mounts().any(|data| data == name));
-            if uses_volume {
+        let users = self.tasks_with(name).filter(|task| should_stop(task));
+        for number in Vec::from_iter(users.map(|task| task.number)) {
+            if let Some(task) = self.tasks.get_mut(&number) {
                 task.should_run = false;
             }
         }
@@ -379,6 +375,9 @@ impl State {
                 volume: name.to_owned(),
             });
         }
+        if let Err(refused) = self.check_may_receive(&name, node, None) {
+            return refused;
+        }
         self.create_incoming_volume(name, node, import)
             .map_or_else(|refused| refused, |_| CommandOutcome::Done)
     }
@@ -443,7 +442,13 @@ impl State {
         }
         // Any other path, like `/srv/data`, is reserved for the backups of that bind mount.
         let is_reserved = name.starts_with('/') && self.allows(kinds::HISTORY);
-        is_name(&project.short_name(name)) && !is_reserved
+        // A per-node volume may be restored after its node has gone.
+        let is_known = self.volume(name).is_some()
+            || self.repositories().any(|(_, repository)| repository.volume_name() == name)
+            || self.nodes.values().any(|node| per_node::belongs_to(name, &node.name));
+        let is_per_node = self.allows(kinds::DEVICES) && is_known;
+        let plain = if is_per_node { per_node::declared_name(name) } else { name };
+        is_name(&project.short_name(plain)) && !is_reserved
     }
 
     /// Marks the volume `number` in the trash for deletion. From now on the volume cannot be

@@ -2,7 +2,7 @@
 
 use super::container::{Container, digest_of, short_name, started_ms};
 use disco_model::{
-    base::{ids::NodeId, units::rfc3339},
+    base::{ids::NodeId, per_node, units::rfc3339},
     services::{container::Mount, image::full_name, service::RestartPolicy},
 };
 use disco_os::wall_clock::wall_ms;
@@ -33,7 +33,7 @@ impl Container {
             let mut entry = json!({ "Type": "bind", "Source": mount.source.as_declared(), "Destination": mount.path, "RW": !mount.read_only });
             if let Some(name) = mount.source.volume() {
                 entry["Type"] = "volume".into();
-                entry["Name"] = short_name(name).into();
+                entry["Name"] = short_name(per_node::declared_name(name)).into();
             }
             entry
         };

@@ -12,7 +12,7 @@ use crate::{
 };
 use disco_compose::mounts_of;
 use disco_model::{
-    base::{limits::NAME_BYTES_MAX, shell},
+    base::{limits::NAME_BYTES_MAX, per_node, shell},
     projects::{plan_line::PlannedChange, project::ProjectName},
 };
 use proto::{
@@ -42,7 +42,9 @@ pub fn add_to_plan(
     for record in status.volumes.iter().filter(|entry| project.owns(&entry.name)) {
         let volume = project.short_name(&record.name).into_owned();
         let users = services_mounting(project, record, plan);
-        let Some(Owner { service, hidden_files }) = owner_of(draft, &volume, users) else {
+        let Some(Owner { service, hidden_files }) =
+            owner_of(draft, per_node::declared_name(&volume), users)
+        else {
             // This is a named volume.
             continue;
         };

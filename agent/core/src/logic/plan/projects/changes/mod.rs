@@ -457,14 +457,16 @@ pub(crate) fn reused_volumes(state: &State, declaration: &Declaration) -> Vec<Re
     let added = declaration.services.iter().filter(|(name, _)| !state.services.contains_key(*name));
     let mut reused = Vec::new();
     for (name, spec) in added {
-        for volume in spec.stateful_mounts().filter(|volume| state.volume(volume).is_some()) {
-            let has_new_image = spec.writable_mounts().contains(volume)
-                && !state.is_newest_writer(name, spec, volume);
-            reused.push(ReusedVolume {
-                volume: volume.into(),
-                service: name.clone(),
-                has_new_image,
-            });
+        for mount in spec.stateful_mounts() {
+            for (volume, _) in state.volumes_for(mount) {
+                let has_new_image = spec.writable_mounts().contains(mount)
+                    && !state.is_newest_writer(name, spec, volume);
+                reused.push(ReusedVolume {
+                    volume: volume.into(),
+                    service: name.clone(),
+                    has_new_image,
+                });
+            }
         }
     }
     reused
@@ -529,7 +531,7 @@ fn volumes_starting_empty<'a>(
     // A merge copies one volume into another.
     prefilled.extend(merges.iter().map(|merge| merge.into.as_str()));
     spec.stateful_mounts()
-        .filter(|name| state.volume(name).is_none() && !prefilled.contains(name))
+        .filter(|name| state.volumes_for(name).next().is_none() && !prefilled.contains(name))
         .collect()
 }
 

@@ -1,7 +1,7 @@
 //! The scheduler's filters. Each removes the candidate nodes that cannot run a task for one reason.
 //! The filter that removes the last node gives the error message for the user.
 
-use super::{FreeCapacity, NodeCapacity};
+use super::{FreeCapacity, NodeCapacity, exclusive_data};
 use crate::logic::{
     plan::services::fixed_ports::{FixedPorts, fixed_ports},
     state::has_labels,
@@ -10,6 +10,7 @@ use disco_model::{
     base::{
         ids::NodeId,
         limits::TASKS_PER_NODE_MAX,
+        per_node,
         units::{cores, size},
     },
     machines::node_image::is_volunteer,
@@ -56,8 +57,9 @@ impl<'a> FreeCapacity<'a> {
         spec: &ServiceSpec,
         candidates: &mut Vec<&NodeCapacity>,
     ) -> Result<(), String> {
-        let new_volumes =
-            spec.stateful_mounts().filter(|name| !self.volume_nodes.contains_key(name)).count();
+        let is_new =
+            |name: &&str| !per_node::is_pattern(name) && !self.volume_nodes.contains_key(name);
+        let new_volumes = spec.stateful_mounts().filter(is_new).count();
         if self.volume_nodes.len() + new_volumes > self.state.capacity().volumes {
             return Err(self.state.too_many_volumes());
         }
@@ -66,15 +68,16 @@ impl<'a> FreeCapacity<'a> {
             return Err("another task that uses its volume has not stopped yet".into());
         }
 
-        // The node must be able to attach the cloud disks of the new volumes.
+        // The node must have its own volumes ready, and be able to attach the cloud disks of new ones.
         let new_disks = self.count_new_disks(spec);
-        if new_disks == 0 {
-            return Ok(());
-        }
+        let obstacle = |node: NodeId| match new_disks {
+            0 => self.state.per_node_obstacle(service, spec, node),
+            _ => self.state.check_takes_disks(node, new_disks).err(),
+        };
         let mut last_error = String::new();
-        candidates.retain(|it| match self.state.check_takes_disks(it.node.id, new_disks) {
-            Ok(_) => true,
-            Err(error) => {
+        candidates.retain(|it| match obstacle(it.node.id) {
+            None => true,
+            Some(error) => {
                 last_error = error;
                 false
             }
@@ -98,7 +101,7 @@ impl<'a> FreeCapacity<'a> {
             spec.update.shares_data.is_none() && !spec.shares_volumes_among_tasks();
         for &(user, volume) in &node.volumes {
             let is_declared_in =
-                |spec: &ServiceSpec| spec.stateful_mounts().any(|name| name == volume);
+                |spec: &ServiceSpec| exclusive_data(spec).any(|name| name == volume);
             if is_declared_in(spec) {
                 let is_conflict = if user == service {
                     needs_exclusive_use
@@ -246,8 +249,9 @@ impl<'a> FreeCapacity<'a> {
         candidates: &[&NodeCapacity],
     ) -> BTreeMap<NodeId, u64> {
         let state = self.state;
+        let needed = spec.stateful_mounts().filter(|name| !per_node::is_pattern(name));
         let needed_sizes: BTreeMap<&str, u64> =
-            spec.stateful_mounts().filter_map(|name| Some((name, state.size_of(name)?))).collect();
+            needed.filter_map(|name| Some((name, state.size_of(name)?))).collect();
         let mut lacking = BTreeMap::new();
         if needed_sizes.is_empty() {
             return lacking;
@@ -387,7 +391,8 @@ impl<'a> FreeCapacity<'a> {
             candidates.retain(supports_mirrors);
             return Ok(());
         }
-        match candidates.iter().find(|it| it.node.offer().mirrors.is_none()) {
+        match candidates.iter().find(|it| it.node.offer().mirrors.is_none() && !it.node.is_device())
+        {
             // The check fails for a node that has not reported, and gives the message.
             Some(unreported) => check_support(unreported.node),
             None => Ok(()),

@@ -407,7 +407,7 @@ impl<'a> NodeCapacity<'a> {
     }
 
     fn reserve_resources(&mut self, service: &'a str, spec: &'a ServiceSpec) {
-        self.volumes.extend(spec.stateful_mounts().map(|name| (service, name)));
+        self.volumes.extend(exclusive_data(spec).map(|name| (service, name)));
         self.memory_free -= i128::from(spec.reserved().memory.unwrap_or(0));
         self.cpus_free_milli -= i128::from(spec.reserved().cpus_milli.unwrap_or(0));
         self.ports.add(fixed_ports(spec));
@@ -415,11 +415,16 @@ impl<'a> NodeCapacity<'a> {
 
     /// The reverse of `reserve_resources`.
     fn release_resources(&mut self, service: &'a str, spec: &'a ServiceSpec) {
-        remove_each(&mut self.volumes, spec.stateful_mounts().map(|name| (service, name)));
+        remove_each(&mut self.volumes, exclusive_data(spec).map(|name| (service, name)));
         self.memory_free += i128::from(spec.reserved().memory.unwrap_or(0));
         self.cpus_free_milli += i128::from(spec.reserved().cpus_milli.unwrap_or(0));
         self.ports.remove(fixed_ports(spec));
     }
+}
+
+/// Returns the volumes and folders that a task of `spec` must not use beside its predecessor.
+fn exclusive_data(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    spec.stateful_mounts().chain(spec.exclusive_folders())
 }
 
 /// For each item of `to_remove`, removes one equal item from `all`.

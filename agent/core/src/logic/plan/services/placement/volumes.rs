@@ -3,7 +3,9 @@
 
 use super::{FreeCapacity, NodeCapacity};
 use disco_model::{
-    base::ids::NodeId, projects::project::ProjectName, services::service::ServiceSpec,
+    base::{ids::NodeId, shell},
+    projects::project::ProjectName,
+    services::service::ServiceSpec,
 };
 use std::collections::BTreeSet;
 
@@ -66,6 +68,14 @@ impl<'a> FreeCapacity<'a> {
                 "its volume {first} is on {}, and its volume {second} on {}",
                 name(node),
                 name(other_node)
+            ));
+        }
+        if let Some(device) = self.state.volume(first).and_then(|it| it.removed_device.as_ref()) {
+            return Err(format!(
+                "its volume {first} was on the removed device {device}: run `disco node restore \
+                 {} --to NODE`, or `disco volume rm {}` to begin empty",
+                shell::word(device),
+                shell::word(&first)
             ));
         }
         if !self.nodes.contains_key(&node) {

@@ -401,6 +401,12 @@ fn must_stop_first(state: &State, service: &ServiceRecord) -> bool {
         return true;
     }
 
+    // A global service has its data on the very node on which the new task starts.
+    if (!may_share_data && spec.has_per_node_volumes()) || spec.exclusive_folders().next().is_some()
+    {
+        return true;
+    }
+
     // The new container may inherit files from the old container's file system: all of them in a
     // restart, or those at a path where the update adds a volume. The old task is then marked as
     // "kept for its successor", and must stop before the files can be handed over.

@@ -12,7 +12,7 @@ use crate::logic::{
     state::{State, rough_duration},
 };
 use disco_model::{
-    base::{ids::NodeId, shell, units::size},
+    base::{ids::NodeId, per_node, shell, units::size},
     cluster::node::{NodeRecord, NodeState},
     problem::Problem,
     projects::{project::ProjectName, script::Declaration},
@@ -745,6 +745,14 @@ pub(crate) fn warnings(
     for (name, bytes) in
         settings.sizes.iter().filter(|(name, _)| settings.for_volume(name).mirrors.is_some())
     {
+        // `ignored_failover_options` reports the volumes to which the option does not apply.
+        let is_ignored = declared.services.iter().any(|(service, spec)| {
+            spec.stateful_mounts().any(|mount| per_node::declared_name(mount) == name)
+                && !state.may_fail_over_with(service, spec)
+        });
+        if is_ignored {
+            continue;
+        }
         let missing = unmet_mirror_requirements(state, settings, name, *bytes);
         if !missing.is_empty() {
             let name = project.short_name(name);

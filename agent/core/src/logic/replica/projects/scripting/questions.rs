@@ -446,6 +446,7 @@ impl Replica {
             plan::ignored_nodes(state, project, declared),
             plan::unmounted_paths(project, declared),
             plan::mirrors::warnings(state, project, declared),
+            plan::ignored_failover_options(state, project, declared),
             self.with_plan_input(|input| plan::failover_warnings(input, project, declared))
                 .unwrap_or_default(),
             plan::data_on_spot_machines(state, project, declared),
@@ -664,8 +665,7 @@ fn missing_files(
     let supports_local_volumes = state.allows(kinds::LOCAL_VOLUMES);
     let roots = supports_local_volumes
         .then(|| VolumeRoots::new(declared.services.values(), &state.local_volumes(project)));
-    let volume_exists_for =
-        |path: &str| state.volume(&project.full_name(&local_files::volume_name(path))).is_some();
+    let volume_exists_for = |path: &str| state.has_volume_for_path(project, path);
 
     let describe = |path: String| {
         let root = roots.as_ref().and_then(|roots| root_of(&path, roots));

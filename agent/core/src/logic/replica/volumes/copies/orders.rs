@@ -231,6 +231,10 @@ fn failover_images(
     config: &Config,
 ) -> Vec<(Image, Option<SecretValue>)> {
     let (node, _address) = &order.volume_node;
+    // A device gets only the images of tasks that it has.
+    if state.is_device(*node) {
+        return Vec::new();
+    }
     images_with_logins(*node, state.failover_containers(&order.name), state, config)
 }
 

@@ -150,6 +150,9 @@ impl State {
         if let Err(reason) = self.check_against_other_services(project, &name, &spec) {
             return CommandOutcome::refused("invalid", reason);
         }
+        if let Err(reason) = self.check_change_of_mode(&spec) {
+            return CommandOutcome::refused("invalid", reason);
+        }
         let services_max = self.capacity().services;
         if !self.services.contains_key(&name) && self.services.len() >= services_max {
             return CommandOutcome::because(RefusalReason::TooManyServices { max: services_max });

@@ -8,9 +8,11 @@ use disco_model::{
     base::{
         codec,
         limits::{COMMAND_ARGUMENTS_MAX, LABELS_MAX, NAME_BYTES_MAX},
+        per_node,
     },
     projects::project::ProjectName,
     services::{service, service::ServiceSpec},
+    volumes::local_files::FolderError,
 };
 
 impl State {
@@ -71,18 +73,33 @@ impl State {
             } else {
                 project.clone()
             };
-            if !owner.owns(volume) || !service::is_name(&owner.short_name(volume)) {
+            let is_per_node = self.allows(kinds::DEVICES) && per_node::is_per_node(volume);
+            let declared = if is_per_node { per_node::declared_name(volume) } else { volume };
+            if !owner.owns(volume) || !service::is_name(&owner.short_name(declared)) {
                 return Err(format!(
                     "service `{name}`: `{}` is no volume of its project",
                     bounded(volume, NAME_BYTES_MAX)
                 ));
             }
-            if !spec.has_one_task() && !spec.shares_volumes_among_tasks() {
+            if !per_node::is_pattern(volume)
+                && !spec.has_one_task()
+                && !spec.shares_volumes_among_tasks()
+            {
                 return Err(format!(
                     "service `{name}`: `replicas` is at most 1, because only one task may write \
                      to its volume {volume}"
                 ));
             }
+        }
+
+        // Only on devices does a folder of the project become a volume on each node.
+        let mut mounts = spec.container.iter().flat_map(|container| &container.mounts);
+        if spec.has_per_node_volumes()
+            && let Some(folder) = mounts.find_map(|mount| mount.location_in_volume())
+            && !self.may_run_on_devices(name, spec)
+        {
+            let (service, source) = (project.short_name(name).into_owned(), folder.root.clone());
+            return Err(FolderError::SeveralWriters { service, source }.into());
         }
 
         let bytes = codec::encode(spec).len();

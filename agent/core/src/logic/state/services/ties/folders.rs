@@ -11,7 +11,7 @@ use crate::logic::{
     state::{State, has_labels},
 };
 use disco_model::{
-    base::{ids::NodeId, shell},
+    base::{ids::NodeId, per_node, shell},
     cluster::node::NodeRecord,
     command::{Command, ProjectChange},
     problem::Problem,
@@ -92,12 +92,13 @@ impl State {
     }
 
     /// Returns the spec's volumes and writable bind mounts (`ServiceSpec::stateful_mounts`), except
-    /// for the paths that every node has.
+    /// for the paths that every node has, and the volumes of which each node has its own.
     pub(crate) fn node_bound_data<'a>(
         &self,
         spec: &'a ServiceSpec,
     ) -> impl Iterator<Item = &'a str> {
-        spec.stateful_mounts().filter(|name| !self.is_on_each_node(name))
+        spec.stateful_mounts()
+            .filter(|name| !per_node::is_pattern(name) && !self.is_on_each_node(name))
     }
 
     /// Whether the bind mount `path` is tracked as a volume of this spec, or lies inside such a

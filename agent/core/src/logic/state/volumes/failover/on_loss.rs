@@ -109,7 +109,7 @@ impl State {
         if self.disk(volume.number).is_some() {
             return Err(format!("{name} has a disk, which outlives its node"));
         }
-        let timeout_ms = self.volume_backup_options(name).restore_after_ms;
+        let timeout_ms = self.on_loss_ms(name);
         timeout_ms.ok_or_else(|| format!("its services also use {name}, which has no `on_loss`"))
     }
 
@@ -399,7 +399,7 @@ impl State {
         if !self.is_lost(old.node) {
             return Some("its node is back, with newer data");
         }
-        let has_on_loss_option = self.volume_backup_options(&new.name).restore_after_ms.is_some();
+        let has_on_loss_option = self.on_loss_ms(&new.name).is_some();
         if !has_on_loss_option {
             return Some("it has no `on_loss` any more");
         }

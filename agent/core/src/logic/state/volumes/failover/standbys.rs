@@ -178,8 +178,9 @@ impl State {
             self.end_standby(volume.number);
             return CommandOutcome::Done;
         };
-        if node == volume.node || !self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node))
-        {
+        let is_suitable =
+            self.nodes.get(&node).is_some_and(|it| self.takes_tasks(it) && !it.is_device());
+        if node == volume.node || !is_suitable {
             return CommandOutcome::refused("stale", format!("node {node} cannot stand by"));
         }
         let mut volumes_to_assign = Vec::new();

@@ -11,6 +11,7 @@ pub(super) mod imports;
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
+    base::{ids::NodeId, per_node},
     projects::{
         project::ProjectName,
         script::{Declaration, ModuleSet, ScriptRecord},
@@ -95,11 +96,11 @@ impl State {
         if !is_past_first_start(task) {
             return;
         }
-        let Some(spec) = self.spec_of(task) else { return };
-        let mut initialized = self.new_volumes(&task.service, spec);
+        let Some(spec) = self.spec_on_node_of(task) else { return };
+        let mut initialized = self.new_volumes(&task.service, &spec);
         initialized.retain(|volume| {
             let mut others = self.services.values().filter(|other| other.name != task.service);
-            !others.any(|other| self.has_yet_to_start_on(other, *volume))
+            !others.any(|other| self.has_yet_to_start_on(other, *volume, task.node))
         });
         if initialized.is_empty() {
             return;
@@ -113,14 +114,21 @@ impl State {
     }
 
     /// Whether the service writes to this new volume, and its first start is still to come or
-    /// under way.
-    fn has_yet_to_start_on(&self, service: &ServiceRecord, volume: u64) -> bool {
+    /// under way. `node` has the volume.
+    fn has_yet_to_start_on(&self, service: &ServiceRecord, volume: u64, node: NodeId) -> bool {
         let has_started = |task: &TaskRecord| {
             is_past_first_start(task) || task.last_report.state == TaskState::Exited
         };
-        self.new_volumes(&service.name, service.spec()).contains(&volume)
-            && self.desired_replicas(service) > 0
-            && !self.tasks_of(&service.name).filter(|task| task.should_run).any(has_started)
+        // Each node has its own first start of a global service, if that runs there at all.
+        let spec = service.spec();
+        let is_global = spec.has_per_node_volumes();
+        let runs_here =
+            || self.nodes.get(&node).is_some_and(|it| self.may_run(it, &service.name, spec));
+        let is_concerned =
+            |task: &&TaskRecord| task.should_run && (!is_global || task.node == node);
+        self.new_volumes(&service.name, &self.spec_on(spec, node)).contains(&volume)
+            && if is_global { runs_here() } else { self.desired_replicas(service) > 0 }
+            && !self.tasks_of(&service.name).filter(is_concerned).any(has_started)
     }
 
     /// Whether the project version that is taking effect is an automatic rollback, or declares the
@@ -195,7 +203,7 @@ impl State {
         let script = self.script_of(&ProjectName::from_full_name(service));
         let Some(current) = script.and_then(|script| script.backups.as_ref()) else { return };
         let Some(service) = self.services.get(service) else { return };
-        for volume in service.spec().stateful_mounts() {
+        for volume in service.spec().stateful_mounts().map(per_node::declared_name) {
             if let Some(size) = current.sizes.get(volume) {
                 declaration.backups.get_or_insert_default().sizes.insert(volume.into(), *size);
             }

@@ -95,6 +95,9 @@ impl State {
         let has_mirror = |name: &&str| options.for_volume(name).mirrors.is_some();
         let mut mixed = Vec::new();
         for (service, spec) in &declaration.services {
+            if !self.may_fail_over_with(service, spec) {
+                continue;
+            }
             // `node_bound_data` yields the service's volumes and writable bind mounts that exist on
             // only one node. Those without a mirror would stay behind in a failover. Skip the paths
             // for which the user has declared that any node's own files will do.

@@ -49,7 +49,8 @@ impl State {
 
     /// The volume's size, if cluster.js declares a mirror for it.
     pub fn declared_mirror(&self, name: &str) -> Option<u64> {
-        self.volume_backup_options(name).mirrors.and_then(|_| self.size_of(name))
+        self.volume_backup_options(name).mirrors?;
+        if self.may_fail_over(name) { self.size_of(name) } else { None }
     }
 
     /// The numbers of this mirrored volume and of those that change roles together with it.

@@ -6,6 +6,7 @@
 //! types, `rows`. So the stack gets `rows` if `shop-rows` does not exist. The prefixed name then
 //! becomes a former name of that volume, which keeps other stacks from taking it too.
 
+mod per_node_volumes;
 mod renames;
 
 use crate::logic::{
@@ -13,7 +14,7 @@ use crate::logic::{
     state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
-    base::{ids::NodeId, limits::NAME_BYTES_MAX, shell},
+    base::{ids::NodeId, limits::NAME_BYTES_MAX, per_node, shell},
     cluster::node::NodeRecord,
     projects::{
         project::ProjectName,
@@ -106,6 +107,7 @@ impl State {
         if !self.allows(kinds::VOLUME_NAMES) {
             return Ok(());
         }
+        self.check_per_node_use(declaration)?;
         let scope = version.scope();
         let plain_names = compose_names(project, &scope);
         let is_used = |volume: &str| {
@@ -119,6 +121,7 @@ impl State {
             if is_rollback && let Some(reason) = self.lost_content(service, spec) {
                 return Err(reason);
             }
+            self.check_change_of_mode(spec)?;
             // A service waits for the former name of a renamed volume, so that never begins empty.
             let is_new =
                 |name: &&str| self.volume(name).is_none() && self.renamed_to(name).is_none();
@@ -184,8 +187,17 @@ impl State {
         if self.volume(name).is_some() {
             return CommandOutcome::because(RefusalReason::VolumeExists { volume: name.into() });
         }
-        if name.starts_with('/') || !is_name(&project.short_name(name)) {
+        let owner = self.nodes.values().find(|it| per_node::belongs_to(name, &it.name));
+        let node = node.or(owner.map(|owner| owner.id));
+        if name.starts_with('/') || !self.is_valid_volume_name(name, owner.map(|owner| owner.id)) {
             return CommandOutcome::refused("invalid", invalid_name(name));
+        }
+        // An empty volume holds no server's data, but one on a device would keep its services there.
+        if let Some(node) = node
+            && owner.is_none_or(|owner| owner.id != node)
+            && let Err(refused) = self.check_may_receive(name, node, None)
+        {
+            return refused;
         }
         if self.volumes().count() >= self.capacity().volumes {
             return CommandOutcome::refused("limit", self.too_many_volumes());
@@ -212,6 +224,16 @@ impl State {
             volume.is_named_by_user = Some(true);
         }
         CommandOutcome::Done
+    }
+
+    /// Whether a user may give the full name `name` to a volume on `node`. Besides plain names, that
+    /// is `NAME@NODE` with the name of that node.
+    pub(super) fn is_valid_volume_name(&self, name: &str, node: Option<NodeId>) -> bool {
+        let node = node.and_then(|node| self.nodes.get(&node));
+        let is_of_node = node.is_some_and(|node| per_node::belongs_to(name, &node.name));
+        let is_per_node = is_of_node && self.allows(kinds::DEVICES);
+        let plain = if is_per_node { per_node::declared_name(name) } else { name };
+        is_name(&ProjectName::from_full_name(plain).short_name(plain))
     }
 
     /// The value of `VolumeRecord::is_named_by_user` for a volume whose name a user has typed.

@@ -14,10 +14,7 @@ use disco_model::{
     base::{limits::NAME_BYTES_MAX, shell},
     projects::project::ProjectName,
     refusal::RefusalReason,
-    services::{
-        service::{ServiceSpec, is_name},
-        task::TaskRecord,
-    },
+    services::{service::ServiceSpec, task::TaskRecord},
     volumes::{copies::Repository, volume::VolumeRecord},
 };
 
@@ -131,7 +128,8 @@ impl State {
         if !project.owns(to) {
             return Some(format!("a volume stays in its project: {advice}"));
         }
-        if to.starts_with('/') || !is_name(&project.short_name(to)) {
+        let node = self.volume(name).map(|volume| volume.node);
+        if to.starts_with('/') || !self.is_valid_volume_name(to, node) {
             return Some(invalid_name(to));
         }
         if self.disk_of(name).is_some() || self.declared_disk(to).is_some() {
@@ -233,8 +231,10 @@ impl State {
         let is_stopping_there = |task: &&TaskRecord| {
             task.node == volume.node && !task.should_run && !task.last_report.state.ended()
         };
-        let uses_former_name =
-            |spec: &ServiceSpec| spec.stateful_mounts().any(|name| volume.had_name(name));
+        let uses_former_name = |spec: &ServiceSpec| {
+            let mut names = volume.former_names.iter().flatten();
+            names.any(|name| self.mounts_on(spec, volume.node, name))
+        };
         self.tasks
             .values()
             .filter(is_stopping_there)
