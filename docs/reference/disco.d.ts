@@ -221,6 +221,8 @@ declare class Cluster {
     notify?: string | null;
     /** The cluster calls this URL once a minute while it has no problem, so that a watcher notices its death. `null` turns that off. */
     heartbeat?: string | null;
+    /** How long a device may be absent before that is a problem (docs/reference/devices.md). The default is "7d". */
+    device_absence?: Duration;
     /** only in cluster.js: the /16 from which containers get their addresses, like "10.88.0.0/16". They reach no outside host in it. */
     network_range?: string;
     /** only in client.js: a file of at most 4 KiB that each new machine runs once as root, before its node is installed */
@@ -412,6 +414,7 @@ declare module "*Dockerfile" { const stack: Stack; export default stack }
 type EventName =
   | "leader" | "follower" // this node became the leader, or is no longer the leader
   | "node.joined" | "node.lost" | "node.back" | "node.left" | "node.leaving" | "node.draining" | "node.preferred" | "node.differed"
+  | "node.changed" // a device has got another name or other labels
   | "node.booted" // its machine has booted; `text` tells a power cut from a shutdown
   | "instance.started" | "instance.stopped" | "instance.terminated"
   | "instance.ending" | "instance.failed" // ending: `text` says why; failed: a launch was refused (one event for all attempts)

@@ -100,7 +100,19 @@ impl v1::Task {
     }
 }
 
+impl v1::Status {
+    /// The nodes that are no devices.
+    pub fn servers(&self) -> impl Iterator<Item = &v1::Node> + Clone {
+        self.nodes.iter().filter(|node| !node.is_device())
+    }
+}
+
 impl v1::Node {
+    /// Whether the node has joined with a token for devices.
+    pub fn is_device(&self) -> bool {
+        self.role == disco_model::cluster::node::Role::Device.as_str()
+    }
+
     /// Parses the node's state. Returns `None` for a state that only a later release knows.
     pub fn state(&self) -> Option<NodeState> {
         NodeState::parse(&self.state)

@@ -491,6 +491,17 @@ pub enum Command {
         #[n(2)]
         labels: BTreeMap<String, String>,
     },
+    /// An administrator renames a device, or changes these of its labels. An empty value removes a
+    /// label (kind 14).
+    #[n(310)]
+    NodeSet {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        name: Option<String>,
+        #[n(2)]
+        labels: BTreeMap<String, String>,
+    },
     /// The leader has posted a notice. The value is the new list of the problems that were posted
     /// and have not ended (kind 7).
     #[n(111)]
@@ -646,7 +657,7 @@ impl Command {
             }
             Scale(_) => CommandTopic::NodeCount,
             ScaleToReplace { .. } => CommandTopic::Cluster,
-            BuildStart(_) | PathAbandon { .. } => CommandTopic::Cluster,
+            BuildStart(_) | PathAbandon { .. } | NodeSet { .. } => CommandTopic::Cluster,
             NodeArchitecture { .. }
             | NodeHostname { .. }
             | NodeShutdown { .. }
@@ -793,6 +804,7 @@ impl Command {
             | ServiceImage { .. }
             | ServiceDue { .. }
             | ServiceRun(_)
+            | NodeSet { .. }
             | NodeDescribe { .. } => false,
         }
     }
@@ -808,6 +820,7 @@ impl Command {
         use self::Command::*;
         match self {
             Configure(change) => change.kind(),
+            NodeSet { .. } => 14,
             NodeBoot { .. } => 13,
             NodeShutdown { .. } | ServiceRerun(_) => 12,
             NodeHostname { .. } | NodePaths { .. } | FolderSizes { .. } | PathAbandon { .. } => 11,

@@ -6,7 +6,7 @@ use minicbor::{Decode, Encode};
 
 /// The names of all events, with a space between them.
 pub const NAMES: &str = "leader follower node.joined node.lost node.back node.left node.leaving node.draining \
-     node.booted node.preferred node.differed node.room instance.started instance.stopped instance.ending \
+     node.booted node.changed node.preferred node.differed node.room instance.started instance.stopped instance.ending \
      instance.terminated instance.failed service.updated service.deployed service.removed \
      service.degraded service.healthy volume.created volume.removed volume.restored \
      volume.deleted volume.moved volume.not_moved volume.not_copied volume.not_restored \

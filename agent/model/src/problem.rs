@@ -42,6 +42,15 @@ coded! {
             text
         },
 
+        /// A device has been absent for longer than the option `device_absence` tolerates.
+        DeviceAbsent = "device_absent" { node: String, last_seen_ms: u64 } => {
+            format!(
+                "device {node} is absent for longer than `device_absence`: last seen {}; if it will \
+                 not return, run `disco node rm {node}`",
+                utc(*last_seen_ms)
+            )
+        },
+
         /// The leader cannot connect to a node that should vote.
         NodeUnreachable = "node_unreachable" { node: String, leader: String, address: String } =>
             "{leader} cannot reach {node} at {address}: is the port open, and is that the address \
@@ -981,7 +990,7 @@ impl Problem {
     pub fn about(&self) -> String {
         match self {
             NoLeader { .. } => "leader".into(),
-            NodeLost { node, .. } => format!("node {node} lost"),
+            NodeLost { node, .. } | DeviceAbsent { node, .. } => format!("node {node} lost"),
             NodeUnreachable { node, .. }
             | NodeAddressWrong { node, .. }
             | NodeLosesLargePackets { node, .. }

@@ -34,7 +34,7 @@ pub async fn ask<'a>(
     let is_here = context.own_cluster().ok().flatten().is_some_and(|it| it.provider == "local");
     let folder = context.call.directory.as_ref().unwrap_or(&context.folder);
     let mut queries = Vec::new();
-    for node in status.nodes.iter().filter(|node| node.is(NodeState::Ready)) {
+    for node in status.servers().filter(|node| node.is(NodeState::Ready)) {
         let mut query = query_for(node);
         if query != NeighbourQuery::default() {
             query.project_folder = is_here.then(|| folder.display().to_string());

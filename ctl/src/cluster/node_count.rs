@@ -102,7 +102,7 @@ pub async fn until_ready(
         if progress.all_ready(nodes) {
             let since = *ready_since.get_or_insert_with(Instant::now);
             if progress.votes_as_wanted(status.managers) || since.elapsed() > VOTES_MAX {
-                if status.nodes.iter().any(|node| node.cannot_be_called) {
+                if status.servers().any(|node| node.cannot_be_called) {
                     problems.iter().for_each(|problem| report(&format!("warning: {problem}")));
                 }
                 return Ok(status.clone());
@@ -171,11 +171,10 @@ impl Progress {
             .filter(|i| !i.is_over())
             .partition(|i| i.desired == "terminated");
         Progress {
-            ready: count(status.nodes.iter().filter(|n| is_ready(n)).count()),
+            ready: count(status.servers().filter(|n| is_ready(n)).count()),
             stopped_on_purpose: count(
                 status
-                    .nodes
-                    .iter()
+                    .servers()
                     .filter(|n| !is_ready(n) && is_stopped_on_purpose(status, n))
                     .count(),
             ),

@@ -36,7 +36,7 @@ impl<'a> Folders<'a> {
                 }
             }
         }
-        let others = status.nodes.iter().filter(|other| other.id != node.id && other.is_alive());
+        let others = status.servers().filter(|other| other.id != node.id && other.is_alive());
         Folders { node, mounted_folders: ties, others: others.collect() }
     }
 

@@ -48,6 +48,7 @@ impl Options {
             max_nodes: number("max_nodes"),
             max_launches_per_hour: number("max_launches_per_hour"),
             replace_after_ms: self.value.get("replace_after").map(|ms| ms.as_u64().unwrap_or(0)),
+            device_absence_ms: self.value["device_absence"].as_u64(),
             below_min: self.value.get("below_min").and_then(Value::as_str).map(str::to_owned),
             certificates: self.value.get("certificates").and_then(|authority| {
                 let text = |field: &str| authority.get(field)?.as_str().map(str::to_owned);

@@ -26,7 +26,8 @@ impl ListedHosts {
         let listed = self.0.await;
         let installed = Inventory::read(context).unwrap_or_default().provider_hosts();
         let installed = Vec::from_iter(installed.into_iter().map(|host| host.address));
-        for change in changes(&listed, &installed, nodes) {
+        let servers = Vec::from_iter(nodes.iter().filter(|node| !node.is_device()).cloned());
+        for change in changes(&listed, &installed, &servers) {
             out.say(format!("warning: {}", plain(&change)));
         }
     }

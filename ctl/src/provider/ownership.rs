@@ -79,7 +79,8 @@ pub fn check_user(entry: &Entry, installed: &ExistingInstall) -> Result<(), Fail
 
 /// Whether this node has the entry's address and has not left the cluster. A lost node also counts.
 pub fn is_at(entry: &Entry, node: &v1::Node) -> bool {
-    node.address == entry.node_address() && !node.is(NodeState::Left)
+    // A device's address is one in its own network, and may be the same by chance.
+    node.address == entry.node_address() && !node.is(NodeState::Left) && !node.is_device()
 }
 
 /// Returns the node that is installed on this machine, if the cluster lists that node under an

@@ -40,7 +40,7 @@ pub enum DnsTarget {
 pub fn notes(status: &v1::Status, losses: &[Loss]) -> Vec<String> {
     let mut notes: Vec<String> = losses.iter().filter_map(|loss| loss.note(status)).collect();
     let is_alive = |node: &&v1::Node| super::status::is_ready(node) || node.is(NodeState::Draining);
-    let skipped_count = status.nodes.iter().filter(is_alive).count().saturating_sub(losses.len());
+    let skipped_count = status.servers().filter(is_alive).count().saturating_sub(losses.len());
     if skipped_count > 0 {
         notes.push(format!(
             "`disco node inspect NODE` shows the effect of losing a node; this summary skips \

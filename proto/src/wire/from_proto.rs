@@ -100,6 +100,11 @@ pub fn write(
         Wire::NodePrefer(prefer) => {
             WriteOp::NodePrefer { node: prefer.node, role: role(&prefer.role)? }
         }
+        Wire::NodeSet(set) => WriteOp::Command(Command::NodeSet {
+            node: set.node.parse().map_err(|_| invalid("node", &set.node))?,
+            name: set.name,
+            labels: set.labels.into_iter().collect(),
+        }),
         Wire::Project(write) => projects::write(write)?,
         Wire::UpgradeFinish(v1::UpgradeFinish {}) => WriteOp::UpgradeFinish,
 
@@ -527,6 +532,7 @@ fn settings(change: v1::ConfigureRequest) -> Result<SettingsChange, Status> {
         below_min,
         notify: change.notify,
         heartbeat: change.heartbeat,
+        device_absence_ms: change.device_absence_ms,
         // Only cluster.js can set `dns`, because it defines the functions that manage DNS records.
         dns: None,
         network_range: None,

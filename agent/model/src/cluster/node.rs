@@ -12,7 +12,7 @@ use crate::{
     },
     machines::node_image::is_volunteer,
 };
-use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
+use alloc::{boxed::Box, collections::BTreeMap, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// The port for all connections to a node, unless the node's configuration sets another. Machines
@@ -150,6 +150,21 @@ impl NodeRecord {
     /// node's backups. Strangers may get at the disks of devices and of volunteers' nodes.
     pub fn is_trusted(&self) -> bool {
         !self.is_device() && !is_volunteer(self)
+    }
+
+    /// Refuses to promote or demote a device, and to make a device of a server.
+    pub fn check_role_change(&self, role: Role) -> Result<(), String> {
+        if self.is_device() {
+            return Err(format!(
+                "node {} is a device, which may be stolen and so keeps its role; to make it a \
+                 server, remove it and let it join again with another token",
+                self.name
+            ));
+        }
+        if role == Role::Device {
+            return Err("a node becomes a device only by joining with a token for devices".into());
+        }
+        Ok(())
     }
 
     /// Whether the provider `local` has created the node on the user's own computer. Only its

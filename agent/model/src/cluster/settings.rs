@@ -4,7 +4,7 @@
 
 use super::{acme_authority::CertificateAuthority, seeds::Seeds};
 use crate::{
-    base::{address_range::AddressRange, ipv4_address::Ipv4Address},
+    base::{address_range::AddressRange, duration::DAY_MS, ipv4_address::Ipv4Address},
     machines::load::{NodeRange, NodeRangeChange},
 };
 use alloc::{
@@ -56,6 +56,16 @@ pub struct Settings {
     /// Where nodes and `disco` find the managers (kind 8).
     #[n(11)]
     pub seeds: Option<Seeds>,
+    /// How long a device may be absent before that is a problem (kind 14). `None`: a week.
+    #[n(17)]
+    pub device_absence_ms: Option<u64>,
+}
+
+impl Settings {
+    /// See `device_absence_ms`.
+    pub fn tolerated_absence_ms(&self) -> u64 {
+        self.device_absence_ms.unwrap_or(7 * DAY_MS)
+    }
 }
 
 impl Default for Settings {
@@ -76,6 +86,7 @@ impl Default for Settings {
             network_range: None,
             seeds: None,
             trusted_proxies: None,
+            device_absence_ms: None,
         }
     }
 }
@@ -172,6 +183,9 @@ pub struct SettingsChange {
     pub trusted_proxies: Option<TrustedProxies>,
     #[n(12)]
     pub seeds: Option<Seeds>,
+    /// See `Settings::device_absence_ms` (kind 14).
+    #[n(17)]
+    pub device_absence_ms: Option<u64>,
     /// The options that were deleted from cluster.js, and return to their stored values. The state
     /// works them out itself, so they are not part of the log.
     #[cbor(skip)]
@@ -236,6 +250,7 @@ options! {
     "network_range" => network_range,
     "trusted_proxies" => trusted_proxies,
     "seeds" => seeds,
+    "device_absence" => device_absence_ms,
 }
 
 /// Returns the names that are paired with `true`.
@@ -262,7 +277,8 @@ impl SettingsChange {
             SettingsChange {
                 certificates: Some(CertificateAuthority { email: Some(_), .. }),
                 ..
-            } => 14,
+            }
+            | SettingsChange { device_absence_ms: Some(_), .. } => 14,
             SettingsChange { heartbeat: Some(_), .. } => 10,
             SettingsChange { dns: Some(DnsProvider::Provider), .. }
             | SettingsChange { nodes: Some(_), .. }

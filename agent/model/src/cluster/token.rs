@@ -34,6 +34,10 @@ pub struct TokenRecord {
     /// The token's public key. Kind 6 added this field.
     #[n(7)]
     pub key: Option<TokenKey>,
+    /// Set for a device token that was created for one use, which lets its device take the name of
+    /// an absent one (kind 14).
+    #[n(8)]
+    pub is_for_one: Option<bool>,
 }
 
 /// Labels that a token gives to the nodes that it admits. If a label has no value here, the node

@@ -357,6 +357,13 @@ pub struct TaskOrder {
     #[n(64)]
     #[cbor(default)]
     pub ended_imports: ImportsByVolume,
+    /// The node's labels, which the program gets as variables when it starts.
+    #[n(72)]
+    #[cbor(default)]
+    pub node_labels: BTreeMap<String, String>,
+    /// The name that the cluster has given a device, which may differ from its configured name.
+    #[n(73)]
+    pub device_name: Option<String>,
 }
 
 /// The declared TCP ports that a task must listen on: all of them, or any of them.

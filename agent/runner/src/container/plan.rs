@@ -545,7 +545,7 @@ fn environment(
     }
     let identifying_variables = identifying_variables(node, order);
     for (name, value) in identifying_variables {
-        set(name, &value);
+        set(&name, &value);
     }
 
     variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect()

@@ -48,6 +48,7 @@ fn plan(
         version: 1,
         should_run: true,
         spec,
+        node_labels: [("site.rack-no".into(), "a=1".into())].into(),
         ..TaskOrder::default()
     };
     let node = NodeInfo {
@@ -111,6 +112,7 @@ fn a_variable_of_the_declaration_replaces_that_of_the_image() {
         "MODE=a=b",
         "LEVEL=2",
         "HOSTNAME=blog-web-app-17",
+        "DISCO_LABEL_SITE_RACK_NO=a=1",
     ];
     for variable in expected.iter().chain(&["DISCO_TASK=blog/web_app.17", "DISCO_NODE_NAME=n1"]) {
         assert!(

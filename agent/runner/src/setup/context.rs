@@ -322,18 +322,24 @@ fn unenforced_limit_warnings(spec: &ServiceSpec, limits: Controllers) -> String 
 }
 
 /// Returns the environment variables by which administrators and the module `cgroups::kill` recognize
-/// a task's processes. Variables from other sources must not override them.
-pub(crate) fn identifying_variables(
-    node: &NodeInfo,
-    order: &TaskOrder,
-) -> [(&'static str, String); 5] {
-    [
+/// a task's processes, and the node's labels, like `DISCO_LABEL_SITE`. Variables from other sources
+/// must not override them.
+pub(crate) fn identifying_variables(node: &NodeInfo, order: &TaskOrder) -> Vec<(String, String)> {
+    let fixed = [
         ("DISCO_SERVICE", order.service.clone()),
         ("DISCO_TASK", id_of(order)),
         ("DISCO_NODE", node.node.to_string()),
-        ("DISCO_NODE_NAME", node.name.clone()),
+        ("DISCO_NODE_NAME", order.device_name.as_ref().unwrap_or(&node.name).clone()),
         ("DISCO_ADDRESS", node.host.clone()),
-    ]
+    ];
+    let labels = order.node_labels.iter().map(|(key, value)| (label_variable(key), value.clone()));
+    fixed.map(|(name, value)| (name.to_owned(), value)).into_iter().chain(labels).collect()
+}
+
+/// Returns the name of the variable for a node's label. `disco.role` gives `DISCO_LABEL_DISCO_ROLE`.
+fn label_variable(key: &str) -> String {
+    let name = key.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+    format!("DISCO_LABEL_{}", name.to_ascii_uppercase())
 }
 
 /// Returns the environment variables that tell a task where to reach each service that it links to.

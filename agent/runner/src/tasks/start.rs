@@ -272,8 +272,7 @@ pub(crate) fn environment(
     }
     // Last come the variables that identify the task and its node, so that a service cannot
     // override them.
-    variables
-        .extend(identifying_variables(node, order).map(|(name, value)| (name.to_owned(), value)));
+    variables.extend(identifying_variables(node, order));
     variables
 }
 

@@ -298,6 +298,7 @@ fn settings(options: &Value) -> Result<SettingsChange, String> {
         certificates: options.get("certificates").and_then(certificates),
         notify: url("notify"),
         heartbeat: url("heartbeat"),
+        device_absence_ms: options["device_absence"].as_u64(),
         network_range: options["network_range"]
             .as_str()
             .map(Ipv4Address::parse_range)

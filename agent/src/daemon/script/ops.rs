@@ -519,7 +519,8 @@ impl ScriptFunctions {
         self.write(Command::Scale(nodes)).await?;
         loop {
             let status = self.status().await?;
-            let ready = status.nodes.iter().filter(|node| node.state == NodeState::Ready).count();
+            let servers = status.nodes.iter().filter(|node| !node.is_device());
+            let ready = servers.filter(|node| node.state == NodeState::Ready).count();
             if ready == nodes as usize {
                 return Ok(Value::Null);
             }

@@ -90,6 +90,7 @@ impl MachineImage {
             uses_left: u32::MAX,
             labels: None,
             key: Some(self.token.key()),
+            is_for_one: None,
         };
         // An image with a project has a second token for volunteers, which are machines that other
         // people contribute. They may only be workers, and get a label that marks them.

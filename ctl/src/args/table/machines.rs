@@ -54,6 +54,12 @@ pub enum NodeCommand {
         node: String,
         role: Role,
     },
+    /// Change a device's name and labels. An empty value removes a label.
+    Set {
+        node: String,
+        name: Option<String>,
+        labels: Vec<(String, String)>,
+    },
     Rm {
         node: String,
         abandoned: Vec<String>,
@@ -246,6 +252,18 @@ of its own (the option `disk`).",
                 wait: !w.switch("no-wait"),
             }))
         },
+    },
+    Spec {
+        words: &["node", "set"],
+        operands: &[needs("NODE")],
+        flags: &[
+            valued("name", "NAME", "the device's new name"),
+            valued("labels", "LABELS", "labels to set, like site=a,ring=test; `ring=` removes one"),
+        ],
+        summary: "change the name or the labels of a device",
+        about: "Other labels stay as they are. The device starts the services that now select it, and stops those that no longer do. A server
+has the name and the labels of its disco.toml or hosts.js.",
+        parse: node_set,
     },
     Spec {
         words: &["node", "promote"],
@@ -596,6 +614,23 @@ fn token_create(words: &ParsedArguments) -> Result<Command, Failure> {
     };
     let labels = words.value("labels").map(labels).transpose()?.unwrap_or_default();
     Ok(Command::Token(TokenCommand::Create { role, ttl_ms, uses, labels }))
+}
+
+fn node_set(words: &ParsedArguments) -> Result<Command, Failure> {
+    let name = words.value("name").map(str::to_owned);
+    let mut changes = Vec::new();
+    for change in words.value("labels").into_iter().flat_map(|text| text.split(',')) {
+        labels(change.strip_suffix('=').filter(|key| !key.contains('=')).unwrap_or(change))?;
+        let Some((key, value)) = change.split_once('=') else {
+            return Err(Failure::error(format!("the label `{change}` needs a value"))
+                .hint(format!("write {change}=VALUE, or {change}= to remove it")));
+        };
+        changes.push((key.to_owned(), value.to_owned()));
+    }
+    if name.is_none() && changes.is_empty() {
+        return Err(Failure::error("`disco node set` needs --name or --labels"));
+    }
+    Ok(Command::Node(NodeCommand::Set { node: words.required(0), name, labels: changes }))
 }
 
 fn labels(text: &str) -> Result<Vec<String>, Failure> {

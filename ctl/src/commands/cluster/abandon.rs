@@ -119,7 +119,7 @@ pub(super) async fn outdated_files_warnings(
 ) -> String {
     let mut text = String::new();
     for volume in used_volumes(status, node).filter(|volume| volume.name.starts_with('/')) {
-        for other in status.nodes.iter().filter(|other| other.id != node.id && other.is_alive()) {
+        for other in status.servers().filter(|other| other.id != node.id && other.is_alive()) {
             // Ask whether that node has files at the path on its local disk. Warn too if it cannot
             // tell (`None`).
             let may_have_files = has_own_files(client, other, &volume.name).await.unwrap_or(true);

@@ -170,7 +170,7 @@ impl Diagnosis {
         if context.socket.is_none() {
             self.findings.extend(super::doctor_ports::check(&status, &usage, spawner).await);
         }
-        for node in status.nodes.iter().filter(|node| !node.is(NodeState::Left)) {
+        for node in status.servers().filter(|node| !node.is(NodeState::Left)) {
             let node_usage = usage
                 .nodes
                 .iter()
@@ -343,8 +343,7 @@ fn machines(
     request_span_ms: &RangeInclusive<u64>,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for node in status.nodes.iter().filter(|node| crate::commands::volumes::backup::is_alive(node))
-    {
+    for node in status.servers().filter(|node| crate::commands::volumes::backup::is_alive(node)) {
         let name = format!("node {}", node.name);
         let Some(node_usage) =
             usage.nodes.iter().find(|node_usage| node_usage.node == node.id && node_usage.answered)

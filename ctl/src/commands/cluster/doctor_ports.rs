@@ -36,7 +36,7 @@ pub(in crate::commands) async fn check(
     spawner: &Spawner,
 ) -> Vec<Finding> {
     let mut probes = Vec::new();
-    for node in status.nodes.iter().filter(|node| is_ready(node) && !node.cannot_be_called) {
+    for node in status.servers().filter(|node| is_ready(node) && !node.cannot_be_called) {
         let host = host_of(status.public_node_addresses.get(&node.id).unwrap_or(&node.address))
             .trim_matches(['[', ']'])
             .to_owned();

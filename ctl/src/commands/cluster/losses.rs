@@ -26,7 +26,7 @@ const DNS_THREADS_MAX: usize = 64;
 /// Returns the notes for `disco status` about what the loss of a node would break. A cluster with a
 /// single node gets none.
 pub(super) async fn notes(client: &mut Client, status: &v1::Status) -> Vec<String> {
-    if status.nodes.len() < 2 {
+    if status.servers().count() < 2 {
         return Vec::new();
     }
     match proto::with_timeout(FORECAST_TIMEOUT, ask(client, status, None)).await {

@@ -1,4 +1,4 @@
-//! `disco node ls | inspect | df | drain | restore | promote | demote | rm`: the cluster's nodes.
+//! `disco node ls | inspect | df | drain | restore | set | promote | demote | rm`: the cluster's nodes.
 
 use super::{abandon, losses, node_df};
 use crate::{
@@ -27,7 +27,7 @@ use proto::{
     v1::{self, write_request},
 };
 use serde_json::{Value, json};
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 
 pub async fn run(session: ClusterSession, command: NodeCommand) -> Result<Exit, Failure> {
     match command {
@@ -38,6 +38,7 @@ pub async fn run(session: ClusterSession, command: NodeCommand) -> Result<Exit, 
         NodeCommand::Retire { node, to, yes } => retire(session, &node, to.as_deref(), yes).await,
         NodeCommand::Restore { node, to, yes } => restore(session, &node, to.as_deref(), yes).await,
         NodeCommand::Prefer { node, role } => prefer(session, &node, role).await,
+        NodeCommand::Set { node, name, labels } => set(session, &node, name, labels).await,
         NodeCommand::Rm { node, abandoned, yes } => remove(session, &node, abandoned, yes).await,
     }
 }
@@ -107,7 +108,7 @@ async fn inspect(
             ))?;
         }
         if let Some(loss) = loss
-            && status.nodes.len() > 1
+            && (node.is_device() || status.servers().count() > 1)
         {
             session.out.data(format!("\n{}\n", session.out.paint.bold("without this node")))?;
             for line in loss.details(&node.name) {
@@ -209,6 +210,28 @@ async fn drain(
     let progress = Progress::new(session.out);
     drain::until_drained(&mut session.client, &node, |message| progress.line(message)).await?;
     session.changed(&reply, format!("node {} is drained: {undo_hint}", node.name))
+}
+
+/// Runs `disco node set`: changes a device's name and labels.
+async fn set(
+    mut session: ClusterSession,
+    name_or_id: &str,
+    name: Option<String>,
+    labels: Vec<(String, String)>,
+) -> Result<Exit, Failure> {
+    let what = format!("cannot change node `{name_or_id}`");
+    let status = session.client.status(false).await.context(&what)?;
+    let node = find(&status.nodes, name_or_id)?;
+    let mut new_labels = BTreeMap::from_iter(node.labels.clone());
+    for (key, value) in labels.clone() {
+        _ = if value.is_empty() { new_labels.remove(&key) } else { new_labels.insert(key, value) };
+    }
+    let new_labels = Vec::from_iter(new_labels.iter().map(|(key, value)| format!("{key}={value}")));
+    let new_name = name.clone().unwrap_or_else(|| node.name.clone());
+
+    let set = v1::NodeSet { node: node.id.clone(), name, labels: labels.into_iter().collect() };
+    let reply = session.client.write(write_request::Op::NodeSet(set)).await.context(&what)?;
+    session.changed(&reply, format!("node {new_name} has the labels {}", new_labels.join(",")))
 }
 
 /// `disco node promote | demote`: makes the node a manager or a worker, overriding the cluster's
@@ -485,7 +508,7 @@ fn suggest_alternatives(
         ));
     }
 
-    let node_count = status.nodes.iter().filter(|node| !node.is(NodeState::Left)).count() as u32;
+    let node_count = status.servers().filter(|node| !node.is(NodeState::Left)).count() as u32;
     // With the provider `hosts`, the user supplies the machines, so Disco never launches one.
     let launches_machines =
         session.context.cluster()?.is_some_and(|cluster| cluster.provider != "hosts");

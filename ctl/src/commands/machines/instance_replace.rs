@@ -182,7 +182,7 @@ fn check_would_be_terminated(
     let refuse = |reason: String, hint: &str| {
         Err(Failure::negative(CANNOT_REPLACE).because(reason).hint(hint))
     };
-    if let Some(node) = status.nodes.iter().find(|node| {
+    if let Some(node) = status.servers().find(|node| {
         !is_ready(node) && !node.is(NodeState::Left) && Some(node.id.as_str()) != drained
     }) {
         return refuse(
@@ -245,8 +245,7 @@ async fn replace(
         node.is(NodeState::Ready) && before.nodes.iter().all(|earlier| earlier.id != node.id)
     };
     let new_node = status
-        .nodes
-        .iter()
+        .servers()
         .find(is_new)
         .ok_or_else(|| Failure::negative("the cluster has launched no machine"))?
         .clone();

@@ -98,13 +98,9 @@ async fn scale_through_leader(
 /// cluster never removes such nodes.
 fn more_than_wanted(status: &v1::Status) -> Option<String> {
     let has_machine = |node: &v1::Node| status.instances.iter().any(|i| i.node == node.id);
-    let by_hand: Vec<&str> = status
-        .nodes
-        .iter()
-        .filter(|node| !has_machine(node))
-        .map(|node| node.name.as_str())
-        .collect();
-    let present = status.nodes.len();
+    let by_hand: Vec<&str> =
+        status.servers().filter(|node| !has_machine(node)).map(|node| node.name.as_str()).collect();
+    let present = status.servers().count();
     let desired = status.desired_nodes as usize;
     (present > desired && !by_hand.is_empty()).then(|| {
         format!(

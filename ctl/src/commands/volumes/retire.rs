@@ -239,10 +239,8 @@ fn targets<'a>(status: &'a v1::Status, from: &v1::Node) -> Vec<&'a v1::Node> {
     let is_volunteer =
         |node: &v1::Node| node.labels.get(LABEL).is_some_and(|kind| kind == VOLUNTEER);
     let mut nodes: Vec<_> = status
-        .nodes
-        .iter()
+        .servers()
         .filter(|node| node.id != from.id && node.is(NodeState::Ready) && !is_volunteer(node))
-        .filter(|node| node.role != "device")
         .collect();
     nodes.sort_by_cached_key(|node| volumes::on(status, &node.id).count());
     nodes

@@ -18,6 +18,7 @@ mod volumes;
 
 pub(crate) use cluster::upgrade::note as upgrade_note;
 pub use cluster::{
+    absent_devices::notes as absent_device_notes,
     memory::MemoryObservations,
     memory_problems::notes as memory_notes,
     reachability::{ConnectAttempt, Reachability},
@@ -345,15 +346,17 @@ pub fn problems(input: &PlanInput, unplaced: &UnplacedReplicas) -> Vec<Problem> 
         problems.extend(abort_reason.map(|reason| Problem::LaunchAborted { why: reason.into() }));
     }
 
+    input.state.drop_problems_of_absent_devices(&mut problems);
     problems
 }
 
 /// Adds the problems of the nodes and their machines, such as lost nodes, failed self-checks, lack
 /// of memory and failed connections.
 fn add_node_problems(input: &PlanInput, problems: &mut Vec<Problem>) {
-    for node in input.state.nodes.values().filter(|node| node.state == NodeState::Lost) {
+    for node in input.state.servers().filter(|node| node.state == NodeState::Lost) {
         problems.push(lost_node_problem(input, node));
     }
+    problems.extend(cluster::absent_devices::problems(input));
     problems.extend(input.observed.conditions.problems(input.state));
     cluster::memory_problems::problems(input, problems);
     problems.extend(input.observed.failed_starts.problems(input.state));

@@ -4,7 +4,7 @@
 //! A dead cluster cannot send an alert, so an outside monitor raises the alarm when the calls stop.
 
 use super::Replica;
-use crate::logic::plan;
+use crate::logic::{plan, state::ProblemOwner};
 use disco_model::{cluster::notice, io::Effect, problem::Problem};
 
 const EVERY_MS: u64 = 60_000;
@@ -47,8 +47,13 @@ impl Replica {
         let webhook_problem = self.webhook_failure();
         let mut problems = cluster_problems.into_iter().chain(webhook_problem);
 
-        // An earlier failure of the heartbeat itself must not suppress the next attempt.
-        if problems.all(|problem| matches!(problem, Problem::HeartbeatFails { .. })) {
+        // An earlier failure of the heartbeat itself must not suppress the next attempt. Nor must a
+        // device: in a fleet, one always has a problem, which would hide the death of the server.
+        let owner_of = self.state.problem_owner();
+        if problems.all(|problem| {
+            matches!(problem, Problem::HeartbeatFails { .. })
+                || owner_of(&problem) != ProblemOwner::Cluster
+        }) {
             self.outbox.push(Effect::Heartbeat(url.clone()));
         }
     }

@@ -5,8 +5,13 @@
 //! Each post has a 64-bit id: the leader's Raft term (0 for an outage), and then a 32-bit counter.
 
 use super::Replica;
-use crate::logic::{notices::Notices, plan};
+use crate::logic::{
+    notices::Notices,
+    plan,
+    state::{ProblemOwner, State},
+};
 use disco_model::{
+    base::limits::NOTICED_MAX,
     cluster::{
         notice,
         notice::{NoticeLine, PostedProblems},
@@ -34,6 +39,26 @@ impl LeaderOutage {
             self.posted = problems.clone();
         }
     }
+}
+
+/// Returns the lines to post about `problems`. Only `NOTICED_MAX` problems can be open at the webhook,
+/// so devices get half of these places, and their further problems are counted in one line.
+fn notice_lines(state: &State, problems: &[Problem]) -> Vec<NoticeLine> {
+    let owner_of = state.problem_owner();
+    let (of_cluster, of_devices): (Vec<_>, Vec<_>) =
+        problems.iter().partition(|problem| owner_of(problem) == ProblemOwner::Cluster);
+
+    // A posted problem keeps its place, or it would be reported as resolved.
+    let mut lines: Vec<NoticeLine> = of_devices.into_iter().map(NoticeLine::from).collect();
+    lines
+        .sort_by_key(|line| !state.noticed.as_ref().is_some_and(|it| it.contains_key(&line.about)));
+    let further = lines.split_off(lines.len().min(NOTICED_MAX / 2)).len();
+    if further > 0 {
+        let text = format!("further problems of devices: {further}; `disco status` lists them");
+        lines.push(NoticeLine::new("devices", text));
+    }
+    lines.extend(of_cluster.into_iter().map(NoticeLine::from));
+    lines
 }
 
 impl Replica {
@@ -86,8 +111,7 @@ impl Replica {
             return;
         }
         let unschedulable_replicas = self.with_plan_input(plan::unplaced).unwrap_or_default();
-        let problems =
-            self.problems(&unschedulable_replicas).iter().map(NoticeLine::from).collect();
+        let problems = notice_lines(&self.state, &self.problems(&unschedulable_replicas));
         let (Some(leading), Some(url)) = (&mut self.leading, &self.state.settings.notify) else {
             return;
         };

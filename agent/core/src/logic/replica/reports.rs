@@ -15,9 +15,10 @@ use disco_model::{
         codec,
         ids::{MemberId, NodeId, RequestTicket},
     },
-    cluster::node::is_address,
+    cluster::{condition::NodeCondition, node::is_address},
     command::Command,
     io::ClockReadings,
+    network::table::NetworkLimit,
     problem::Problem,
     query::{Answer, LogFacts, NodeReport},
     report::DOUBLED,
@@ -109,7 +110,10 @@ impl Replica {
     /// Handles the status report of another node. The leader records that the node is alive,
     /// proposes log entries for what has changed, and answers with the node's orders. Any other
     /// node answers with what it knows about the leader.
-    pub(super) fn handle_report(&mut self, ticket: RequestTicket, report: NodeReport) {
+    pub(super) fn handle_report(&mut self, ticket: RequestTicket, mut report: NodeReport) {
+        if self.state.is_device(report.node) {
+            clear_claims_about_cluster(&mut report);
+        }
         if let Err((code, reason)) = self.check_reporting_process(&report) {
             return self.outbox.refuse(ticket, code, reason);
         }
@@ -490,6 +494,21 @@ impl Replica {
             });
         }
     }
+}
+
+/// Clears what a device's report says about Raft, other nodes, Docker and public sites. The leader
+/// would act on these fields, or raise an alarm about the cluster, on the word of a possible thief.
+fn clear_claims_about_cluster(report: &mut NodeReport) {
+    (report.member, report.state, report.applied) = (None, None, 0);
+    (report.is_leader, report.is_departing, report.is_shutting_down) = (false, false, false);
+    report.docker = None;
+    report.unreachable_managers.clear();
+    report.conditions.retain(|condition| !matches!(condition, NodeCondition::CannotReach(_)));
+    report
+        .network_limits
+        .retain(|limit| !matches!(limit, NetworkLimit::Visitors(_) | NetworkLimit::FailingSite(_)));
+    // The leader computes with the device's clock.
+    report.wall_ms = report.wall_ms.min(1 << 48);
 }
 
 /// Whether the Raft member with this id was in the group and has left it for good. That is certain

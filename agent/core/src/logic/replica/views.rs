@@ -128,6 +128,7 @@ impl Replica {
                 disco_model::base::units::rough_duration(self.config.timings.old_date_wait_ms)
             ));
         }
+        status.notes.extend(self.with_plan_input(plan::absent_device_notes).unwrap_or_default());
         status.notes.extend(self.with_plan_input(plan::upgrade_note).flatten());
         status.notes.extend(self.with_plan_input(plan::users_note).flatten());
         status.notes.extend(self.with_plan_input(plan::load_notes).unwrap_or_default());
@@ -235,6 +236,7 @@ impl Replica {
         // Nodes that run twice, for example because a data folder was copied to another machine.
         problems
             .extend(self.monitors.duplicate_processes.doubled_nodes(&self.state, self.now.mono));
+        self.state.drop_problems_of_absent_devices(&mut problems);
         problems
     }
 

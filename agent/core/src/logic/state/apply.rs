@@ -227,6 +227,7 @@ impl State {
                     uses_left: uses,
                     labels,
                     key,
+                    is_for_one: (role == Role::Device && uses == 1).then_some(true),
                 };
                 self.token_create(record, ttl_ms)
             }
@@ -253,6 +254,7 @@ impl State {
             }
             Command::Leading(node) => self.leading(node),
             Command::NodePrefer { node, role } => self.node_prefer(node, role),
+            Command::NodeSet { node, name, labels } => self.node_set(node, name, labels),
             Command::MinNodes { below, live } => self.min_nodes(below, live),
             Command::CaIntroduce(ca) => self.begin_ca_rotation(ca),
             Command::CaAdvance { from, force } => self.advance_ca_rotation(from, force),
@@ -503,6 +505,7 @@ impl State {
         if let Some(ms) = change.replace_after_ms {
             settings.replace_after_ms = (ms != 0).then_some(ms);
         }
+        settings.device_absence_ms = change.device_absence_ms.or(settings.device_absence_ms);
         Ok(())
     }
 
@@ -654,7 +657,9 @@ impl State {
         node.lost_reason = super::events::bounded(reason, 256);
         let name = node.name.clone();
         // Record whether the node is now among the lost nodes.
-        self.record_absence(id);
+        if !self.is_device(id) {
+            self.record_absence(id);
+        }
         match (previous, state) {
             (NodeState::Joining, NodeState::Ready) => self.event("node.joined", &name, reason),
             (_, NodeState::Ready) => self.event("node.back", &name, reason),
@@ -716,6 +721,9 @@ impl State {
         let Some(node) = self.nodes.get_mut(&id) else {
             return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
+        if let Err(reason) = node.check_role_change(role) {
+            return CommandOutcome::refused("invalid", reason);
+        }
         // A node that joined with a worker's token cannot become a manager by itself, but an
         // administrator may promote it.
         if role == Role::Manager {

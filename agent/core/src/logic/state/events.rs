@@ -77,7 +77,10 @@ impl State {
         }
 
         let importance = if self.allows(kinds::OLDER_EVENTS) {
-            importance.or(default_importance(name, &subject))
+            let is_routine = || self.is_coming_or_going(name, &subject);
+            importance
+                .or(default_importance(name, &subject))
+                .or_else(|| is_routine().then_some(Importance::Routine))
         } else {
             None
         };
@@ -93,6 +96,21 @@ impl State {
             begins: None,
         });
         self.next_event += 1;
+    }
+
+    /// Whether the event only tells that devices come and go. A fleet causes thousands of those each
+    /// day, which must not displace other events from the history.
+    fn is_coming_or_going(&self, name: &str, subject: &str) -> bool {
+        match name {
+            "node.lost" | "node.back" | "node.booted" | "node.room" => {
+                self.devices().any(|node| node.name == subject)
+            }
+            "service.degraded" | "service.healthy" => self
+                .services
+                .get(subject)
+                .is_some_and(|it| self.has_devices_for(subject, it.spec())),
+            _ => false,
+        }
     }
 
     /// Deletes events to make space for a new one.

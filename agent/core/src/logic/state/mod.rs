@@ -27,6 +27,7 @@ pub use cluster::{
     restoring::RestoreOrigin,
     time::ClockSetBack,
 };
+pub use devices::problems::ProblemOwner;
 pub use disco_model::base::units::rough_duration;
 pub(super) use events::bounded;
 pub(super) use machines::instances::HOUR_MS;

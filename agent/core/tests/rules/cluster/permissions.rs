@@ -28,6 +28,7 @@ const ADMINS_MAY: &[&str] = &[
     "KvSet",
     "KvDelete",
     "TokenRevoke",
+    "NodeSet",
     "InstanceSet",
     "Destroy",
     "ModulesPut",

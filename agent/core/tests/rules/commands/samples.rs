@@ -122,6 +122,7 @@ samples! {
     TaskSeen: [task_seen(TaskState::Running, ProcessExit::Code(1), None), task_seen(TaskState::Starting, ProcessExit::Code(1), Some(40)), holding_files(None), in_first_start(), task_seen_of_kind_14()],
     RolloutEnded: [rolled(Rollout::Done)],
     NodePrefer: [Command::NodePrefer { node: NodeId(2), role: Role::Worker }],
+    NodeSet: [Command::NodeSet { node: NodeId(2), name: Some("shop2".into()), labels: texts("site") }],
     MinNodes: [Command::MinNodes { below: true, live: 1 }],
     CaIntroduce: [Command::CaIntroduce(vec![8; 4])],
     CaAdvance: [ca_advance(RotationStage::Introduced)],
@@ -681,6 +682,7 @@ fn settings(launch: Option<BTreeMap<String, String>>) -> SettingsChange {
         certificates: None,
         notify: None,
         heartbeat: None,
+        device_absence_ms: None,
         dns: None,
         network_range: None,
         seeds: None,
@@ -721,7 +723,11 @@ fn with_heartbeat() -> SettingsChange {
 
 fn with_email() -> SettingsChange {
     let authority = CertificateAuthority { email: Some("anna@example.org".into()), ..authority() };
-    SettingsChange { certificates: Some(authority), ..with_heartbeat() }
+    SettingsChange {
+        certificates: Some(authority),
+        device_absence_ms: Some(60_000),
+        ..with_heartbeat()
+    }
 }
 
 fn token(role: Role) -> Command {

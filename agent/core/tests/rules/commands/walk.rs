@@ -301,6 +301,10 @@ impl Walker {
             Command::NodeState { node, .. } | Command::NodePrefer { node, .. } => {
                 *node = self.node()
             }
+            Command::NodeSet { node, name, .. } => {
+                let devices = self.state.devices().map(|node| node.id).collect();
+                (*node, *name) = (self.pick(devices, NodeId(99)), Some(format!("d{}", number % 9)));
+            }
             Command::NodeDrain { node, drain } => (*node, *drain) = (self.node(), one_in(2)),
             Command::MinNodes { below, live } => (*below, *live) = (one_in(2), number as u32 % 4),
             Command::ModulesPut(files) => {

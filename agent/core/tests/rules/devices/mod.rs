@@ -1,6 +1,10 @@
 //! Tests the rules for devices, which are often off and may be stolen.
 
+mod absence;
+mod guard;
+mod names;
 mod placement;
+mod reports;
 mod volumes;
 
 use crate::support::cluster::Cluster;

@@ -89,6 +89,7 @@ fn random_declaration(seed: &str) -> Declaration {
         trusted_proxies: pick("trusted_proxies").map(|_| TrustedProxies(Some(Vec::new()))),
         seeds: pick("seeds")
             .map(|it| Seeds { at: format!("{it}.example.org"), has_function: false }),
+        device_absence_ms: pick("device_absence").map(|number| u64::from(number) * 60_000),
         launch: None,
         deleted: Default::default(),
     };

@@ -83,6 +83,8 @@ pub struct World {
     pub daily_uploads: u32,
     /// The pending orders to back up, restore or move volumes.
     pub backup_orders: Vec<disco_model::volumes::copies::BackupOrder>,
+    /// The notices that the leader has tried to post, with their ids.
+    pub notices: Vec<(u64, disco_model::cluster::notice::Notice)>,
     /// The URLs of the heartbeats so far.
     pub heartbeats: Vec<String>,
     /// The node's orders, as stored in the data directory.
@@ -213,6 +215,7 @@ impl World {
             daily_uploads: 0,
             backup_orders: Vec::new(),
             heartbeats: Vec::new(),
+            notices: Vec::new(),
             assignment,
             tried: Vec::new(),
             authorities: TrustedCas::default(),
@@ -318,6 +321,7 @@ impl World {
                 }
                 Effect::CallProvider { id, call, .. } => self.provider_calls.push((id, call)),
                 Effect::BackUpOrRestore(orders) => self.backup_orders.extend(orders),
+                Effect::Notify { id, notice } => self.notices.push((id, notice)),
                 Effect::Heartbeat(url) => self.heartbeats.push(url),
                 Effect::Task(call) => self.run(call),
                 Effect::Script { id, call } => {

@@ -5,7 +5,7 @@
   native, awsOf, AwsProvider, body_of, console, duration, FileStorage, hostsOf, HostsProvider, integer, known, LocalProvider, on_aws, oneOf,
   recorded, scriptOf, ScriptProvider, show, text,
 }) {
-  const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "nodes", "max_launches_per_hour", "replace_after", "notify", "heartbeat", "certificates", "dns", "seeds", "role", "storage", "network_range", "trusted_proxies", "setup"];
+  const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "nodes", "max_launches_per_hour", "replace_after", "notify", "heartbeat", "device_absence", "certificates", "dns", "seeds", "role", "storage", "network_range", "trusted_proxies", "setup"];
 
   /** The functions of the option `dns`. */
   const dns = { functions: {} };
@@ -65,6 +65,7 @@
     if (has("nodes")) options.nodes = o.nodes === null ? null : node_range(o.nodes, o.provider);
     if (has("max_launches_per_hour")) options.max_launches_per_hour = integer("`max_launches_per_hour`", o.max_launches_per_hour, 0, 1000);
     if (has("replace_after")) options.replace_after = o.replace_after === null ? null : duration("`replace_after`", o.replace_after);
+    if (has("device_absence")) options.device_absence = duration("`device_absence`", o.device_absence);
     if (has("certificates")) {
       const authority = typeof o.certificates === "string" ? { url: o.certificates } : known("`certificates`", o.certificates, ["url", "root", "email"]);
       options.certificates = { url: text("`certificates`", authority.url) };

@@ -228,7 +228,7 @@ async fn open_host(
             .iter()
             .filter(|node| node.id == id_or_name || node.name == id_or_name)
             .collect(),
-        None if status.nodes.len() == 1 => status.nodes.iter().collect(),
+        None if status.servers().count() == 1 => status.servers().collect(),
         None => {
             let reports =
                 find(session, &status, args.project.as_ref().unwrap_or(&stack.name)).await;
@@ -236,7 +236,7 @@ async fn open_host(
         }
     };
     let [node] = nodes[..] else {
-        let names = Vec::from_iter(status.nodes.iter().map(|node| node.name.as_str())).join(", ");
+        let names = Vec::from_iter(status.servers().map(|node| node.name.as_str())).join(", ");
         return Err(Failure::negative(format!("cannot tell whose Docker has `{}`", stack.name))
             .hint(format!("name the node with --node: {names}")));
     };

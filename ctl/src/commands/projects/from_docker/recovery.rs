@@ -92,7 +92,7 @@ impl Move<'_> {
         let status = steps::status(self.session).await?;
 
         // The data is not lost if the user has only named the wrong node or Docker project.
-        let mut other_nodes = status.nodes.iter().filter(|node| node.id != self.host.node.id);
+        let mut other_nodes = status.servers().filter(|node| node.id != self.host.node.id);
         if other_nodes.any(|node| node.id == record.node)
             || self.args.project.as_ref().is_some_and(|name| *name != record.docker_project)
         {

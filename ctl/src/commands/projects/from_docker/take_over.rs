@@ -100,7 +100,8 @@ impl Move<'_> {
         inventory.images.retain(|image| !list(image["RootFS"].get("Layers")).is_empty());
         inventory.digests = docker::digests(&self.host, &self.given_files(&inventory)).await?;
         let record = self.new_record(docker_project);
-        let direction = Direction::ToCluster { has_other_nodes: initial_status.nodes.len() > 1 };
+        let direction =
+            Direction::ToCluster { has_other_nodes: initial_status.servers().count() > 1 };
         let mut survey = Survey::new(self.stack, &inventory, record, direction)?;
         self.choose_uploads(&mut survey, &inventory).await?;
         self.rehearse(&mut survey).await?;

@@ -65,7 +65,7 @@ impl Conditions {
     /// lost.
     pub fn image_notes(&self, state: &State) -> Vec<String> {
         let mut notes = Vec::new();
-        for node in state.nodes.values().filter(|node| node.state != NodeState::Lost) {
+        for node in state.servers().filter(|node| node.state != NodeState::Lost) {
             for condition in self.of(node.id) {
                 let NodeCondition::LacksImages(missing_images) = condition else { continue };
                 let mut names: Vec<&str> = Vec::new();
@@ -76,7 +76,7 @@ impl Conditions {
                         names.push(&service.name);
                     }
                 }
-                if !names.is_empty() && state.nodes.len() > 1 {
+                if !names.is_empty() && !state.has_one_server() {
                     notes.push(format!(
                         "{} has not yet copied the images or files of {}, which cannot start there \
                          if the nodes that have them are lost; if this persists, see that node's \

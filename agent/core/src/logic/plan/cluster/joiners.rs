@@ -11,12 +11,13 @@ use disco_model::{
 };
 
 /// Proposes to remove the nodes that joined but have not become ready within `join_expires_ms`.
-/// Skips machines that the cluster launched itself, which are replaced instead.
+/// Skips machines that the cluster launched itself, which are replaced instead, and devices, which
+/// may have been switched off right after their enrolment.
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let expired = |node: &&NodeRecord| {
         let waits = node.state == NodeState::Joining && input.state.instance_of(node.id).is_none();
         waits && input.in_state_ms(node) > input.join_expires_ms
     };
-    let expired = input.state.nodes.values().filter(expired);
+    let expired = input.state.servers().filter(expired);
     decisions.extend(expired.map(|node| Decision::Propose(Command::NodeRemove(node.id))));
 }

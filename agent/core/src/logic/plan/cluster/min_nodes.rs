@@ -27,6 +27,5 @@ pub(in crate::logic::plan) fn problem(input: &PlanInput) -> Option<Problem> {
 }
 
 fn live_nodes(input: &PlanInput) -> u32 {
-    input.state.nodes.values().filter(|n| input.is_alive(n) && !input.state.is_leaving(n)).count()
-        as u32
+    input.state.servers().filter(|n| input.is_alive(n) && !input.state.is_leaving(n)).count() as u32
 }

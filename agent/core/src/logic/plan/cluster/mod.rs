@@ -1,6 +1,7 @@
 //! Plans the cluster itself: which nodes are alive, reachable and healthy, which of them are
 //! managers, and when an upgrade is finished.
 
+pub(super) mod absent_devices;
 pub(super) mod conditions;
 pub(super) mod departures;
 pub(super) mod joiners;

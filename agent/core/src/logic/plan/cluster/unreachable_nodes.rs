@@ -7,6 +7,8 @@
 //! The other direction can fail too: a node may reach the leader at an address from its own
 //! configuration, but not at the one that the leader advertises, to which Raft's answers go. Each
 //! node reports whether it reaches the advertised address.
+//!
+//! Devices are left out: they make all connections themselves, and never vote.
 
 use super::{reachability::ALIVE_WITHIN_MS, voters};
 use crate::logic::plan::{CallKey, Decision, PlanInput, PlannedCall};
@@ -25,7 +27,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 /// behind NAT can report and run tasks, but cannot be a manager.
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let now = input.now.mono;
-    for node in input.state.nodes.values().filter(|node| node.id != input.me) {
+    for node in input.state.servers().filter(|node| node.id != input.me) {
         let was_heard_recently = input.observed.has_heard(node.id)
             && input.observed.heard_at(node.id) + ALIVE_WITHIN_MS >= now;
 
@@ -46,7 +48,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
 /// Adds a problem for each node that the leader cannot call although it should vote, and for each
 /// node that cannot connect to the leader's advertised address.
 pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
-    let alive = || input.state.nodes.values().filter(|node| input.is_alive(node));
+    let alive = || input.state.servers().filter(|node| input.is_alive(node));
     let is_harmless = is_harmless(input);
     problems.extend(alive().filter_map(|node| {
         input.node_unreachable_problem(node).filter(|problem| !is_harmless(node, problem))
@@ -65,7 +67,7 @@ fn cut_off_nodes(input: &PlanInput) -> Vec<Problem> {
         input.is_alive(node) && input.observed.heard_at(node.id) + ALIVE_WITHIN_MS >= input.now.mono
     };
     let mut peers_of: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
-    for peer in input.state.nodes.values().filter(|peer| is_reporting(peer)) {
+    for peer in input.state.servers().filter(|peer| is_reporting(peer)) {
         for condition in input.observed.conditions.of(peer.id) {
             if let NodeCondition::CannotReach(node) = condition {
                 peers_of.entry(*node).or_default().push(peer.name.clone());
@@ -112,7 +114,7 @@ fn is_harmless<'a>(input: &'a PlanInput) -> impl Fn(&NodeRecord, &Problem) -> bo
 fn lacks_reachable_voters(input: &PlanInput) -> bool {
     let max_voters = input.state.settings.managers as usize;
     let failures_tolerated = |nodes: usize| nodes.min(max_voters).saturating_sub(1) / 2;
-    let candidates = || input.state.nodes.values().filter(|node| is_voter_candidate(input, node));
+    let candidates = || input.state.servers().filter(|node| is_voter_candidate(input, node));
     let reachable = candidates().filter(|node| input.is_alive_and_reachable(node)).count();
     failures_tolerated(reachable) < failures_tolerated(candidates().count())
 }
@@ -133,7 +135,7 @@ fn has_private_address(node: &NodeRecord) -> bool {
 pub fn unreachable(input: &PlanInput) -> BTreeMap<NodeId, String> {
     let is_harmless = is_harmless(input);
     let mut explanations = BTreeMap::new();
-    for node in input.state.nodes.values().filter(|node| input.is_alive(node)) {
+    for node in input.state.servers().filter(|node| input.is_alive(node)) {
         let Some(problem) = input.node_unreachable_problem(node) else { continue };
         let explanation = match &problem {
             // The cluster does not need this node as a manager, so no remedy is needed.

@@ -121,7 +121,10 @@ fn is_still_contacting_workers(input: &PlanInput) -> bool {
 /// promotes it, its release can read the log, and it is not leaving the cluster.
 pub(super) fn may_vote(input: &PlanInput, node: &NodeRecord, preference: Option<Role>) -> bool {
     let admitted = node.admitted_role == Role::Manager || preference == Some(Role::Manager);
-    admitted && !upgrade::is_outdated(input.state, node) && !input.state.is_leaving(node)
+    admitted
+        && !node.is_device()
+        && !upgrade::is_outdated(input.state, node)
+        && !input.state.is_leaving(node)
 }
 
 /// Returns whether this leader is shutting down, and no other node can replace it as a voter.
@@ -201,6 +204,7 @@ struct RoleChange {
 /// for it, or no other node can replace it.
 pub fn can_change_role(input: &PlanInput, id: NodeId, role: Role) -> Result<(), String> {
     let Some(node) = input.state.nodes.get(&id) else { return Ok(()) };
+    node.check_role_change(role)?;
     let name = &node.name;
     let future_group = desired_group(input, Some(RoleChange { node: id, role }));
     let would_vote = future_group.voters.iter().any(|voter| voter.id == id);
@@ -740,10 +744,7 @@ fn release_member_id(
 /// Whether any live worker has yet to report to this leader. This does not stay true for long,
 /// because a silent worker is soon marked as lost.
 fn has_unheard_worker(input: &PlanInput) -> bool {
-    let mut workers = input
-        .state
-        .nodes
-        .values()
-        .filter(|node| node.member.is_none() && !input.state.is_leaving(node));
+    let mut workers =
+        input.state.servers().filter(|node| node.member.is_none() && !input.state.is_leaving(node));
     workers.any(|node| input.is_alive(node) && !input.observed.has_heard(node.id))
 }

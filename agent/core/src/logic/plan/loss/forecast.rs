@@ -49,7 +49,7 @@ pub fn forecasts(input: &PlanInput, node: Option<NodeId>) -> Vec<LossForecast> {
 
     // Simulations are expensive. If not all nodes can be covered, prefer those with the most
     // volumes, and then members of the Raft group.
-    let mut nodes: Vec<_> = state.nodes.values().filter(|node| input.is_alive(node)).collect();
+    let mut nodes: Vec<_> = state.servers().filter(|node| input.is_alive(node)).collect();
     nodes.sort_by_cached_key(|node| {
         (Reverse(state.volumes_on(node.id).count()), node.member.is_none())
     });
@@ -71,7 +71,7 @@ pub fn forecasts(input: &PlanInput, node: Option<NodeId>) -> Vec<LossForecast> {
 fn zone_forecast(input: &PlanInput, zone: &str) -> Option<Box<ZoneLoss>> {
     let is_in_zone =
         |node: &&NodeRecord| node.labels.get(ZONE).is_some_and(|node_zone| node_zone == zone);
-    let alive = input.state.nodes.values().filter(|node| input.is_alive(node));
+    let alive = input.state.servers().filter(|node| input.is_alive(node));
     let lost: Vec<NodeId> = alive.filter(is_in_zone).map(|node| node.id).collect();
     (lost.len() > 1)
         .then(|| Box::new(ZoneLoss { name: zone.into(), forecast: forecast(input, &lost) }))
@@ -272,8 +272,11 @@ fn counts_in_forecast(input: &PlanInput, service: &ServiceRecord, lost: &[NodeId
     let is_here = |task: &TaskRecord| {
         lost.contains(&task.node) && task.should_run && !task.last_report.state.ended()
     };
+    let is_only_on_devices = !input.state.tasks_of(&service.name).any(is_here)
+        && input.state.has_devices_for(&service.name, service.spec());
     service_of_one_off(&service.name).is_none()
         && service.manual_stop.is_none()
+        && !is_only_on_devices
         && (service.spec().schedule.is_some()
             || input.state.tasks_of(&service.name).any(is_here)
             || works(input, &service.name, true))

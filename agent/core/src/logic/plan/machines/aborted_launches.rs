@@ -43,7 +43,7 @@ impl AbortedLaunches {
         let Some((aborted, _)) = &self.last else { return };
         let later_has_joined =
             state.machines().any(|it| it.operation > *aborted && it.node.is_some());
-        let present = state.nodes.values().filter(|node| node.state != NodeState::Lost).count();
+        let present = state.servers().filter(|node| node.state != NodeState::Lost).count();
         let is_complete =
             present >= state.desired_nodes as usize && state.machines().all(|it| it.node.is_some());
         if later_has_joined || is_complete {

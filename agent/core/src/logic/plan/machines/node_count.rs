@@ -169,11 +169,11 @@ pub(in crate::logic::plan) fn existing_node_count(input: &PlanInput) -> usize {
         + input.state.nodes.values().filter(|node| is_counted_manual_node(input, node)).count()
 }
 
-/// Returns whether `node` was started by hand, rather than launched by the cluster, and counts
+/// Returns whether `node` is a server that was started by hand, rather than launched by the cluster, and counts
 /// towards the desired number of nodes. It counts from the moment it first becomes ready, until it
 /// has been lost for longer than the setting `replace_after`.
 pub(super) fn is_counted_manual_node(input: &PlanInput, node: &NodeRecord) -> bool {
-    let by_hand = input.state.instance_of(node.id).is_none() && !node.leaving;
+    let by_hand = input.state.instance_of(node.id).is_none() && !node.leaving && !node.is_device();
     let is_there = match node.state {
         NodeState::Ready | NodeState::Draining => true,
         NodeState::Joining => false,

@@ -149,8 +149,7 @@ fn may_scale_down(input: &PlanInput) -> bool {
     let state = input.state;
     let needed = &input.observed.machines_needed;
     let Some(last_estimate) = needed.last_estimate else { return false };
-    let is_any_leaving =
-        state.nodes.values().any(|node| state.is_leaving(node) && input.is_alive(node));
+    let is_any_leaving = state.servers().any(|node| state.is_leaving(node) && input.is_alive(node));
     last_estimate.at == input.now.mono
         && !is_any_leaving
         && needed.peak.highest() < last_estimate.schedulable_machines
@@ -240,7 +239,7 @@ fn may_end(input: &PlanInput, range: NodeRange, node: &NodeRecord) -> bool {
     let stays = |other: &&NodeRecord| {
         other.id != node.id && input.is_alive(other) && !state.is_leaving(other)
     };
-    let remaining = || state.nodes.values().filter(stays);
+    let remaining = || state.servers().filter(stays);
     let remaining_count = remaining().count();
     let is_leader = node.id == input.me;
     if is_leader || remaining_count < range.min as usize {

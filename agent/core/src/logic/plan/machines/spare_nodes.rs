@@ -60,7 +60,7 @@ impl MachinesNeeded {
             return;
         }
 
-        let may_shrink = last_estimate.is_some() && state.nodes.len() > range.min as usize;
+        let may_shrink = last_estimate.is_some() && state.servers().count() > range.min as usize;
         let spare = if may_shrink { spare_nodes(state, |_| true).len() as u32 } else { 0 };
         self.peak.record(count - spare, now, range.down_after_ms);
         self.last_estimate = Some(LastEstimate { at: now, range, schedulable_machines: count });

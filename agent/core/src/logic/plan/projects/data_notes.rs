@@ -93,7 +93,7 @@ impl<'a> DataNotes<'a> {
             notes.push(format!("the service now stays on its node {}", node.name).into());
         } else if !notes.is_empty() {
             let full = "so the service stays on its node".to_owned();
-            let has_other_nodes = self.state.nodes.len() > 1;
+            let has_other_nodes = self.state.servers().count() > 1;
             notes.push(if has_other_nodes { full.into() } else { Note::only_in_full(full) });
         }
 

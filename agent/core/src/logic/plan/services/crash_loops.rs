@@ -43,7 +43,7 @@ impl RunHistory {
     fn count_new_exits(&mut self, task: &TaskRecord) -> bool {
         let new_exits = task.last_report.restarts.saturating_sub(self.restarts);
         self.restarts = task.last_report.restarts;
-        self.consecutive_exits += new_exits;
+        self.consecutive_exits = self.consecutive_exits.saturating_add(new_exits);
         new_exits > 0
     }
 
@@ -123,6 +123,7 @@ impl CrashLoops {
             let is_stable = |task: &TaskRecord| {
                 let history = self.tasks.get(&task.number);
                 task.last_report.state.ended()
+                    || state.is_absent_device(task.node)
                     || history.is_some_and(|it| it.has_been_running_for(*required_uptime_ms, now))
             };
             let has_recovered = service.rollout == Rollout::Done

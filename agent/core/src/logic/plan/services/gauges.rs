@@ -63,7 +63,7 @@ pub(super) fn autoscaled_services(
 }
 
 pub(super) fn measured_nodes(state: &State) -> impl Iterator<Item = &NodeRecord> {
-    state.nodes.values().filter(|node| matches!(node.state, NodeState::Ready | NodeState::Draining))
+    state.servers().filter(|node| matches!(node.state, NodeState::Ready | NodeState::Draining))
 }
 
 impl LoadGauges {

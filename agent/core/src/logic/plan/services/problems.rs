@@ -133,7 +133,9 @@ fn count_tasks_up(state: &State, service: &ServiceRecord) -> usize {
     };
     // An absent node's finished task does not make up for a missing one on another node.
     let is_per_node = service.spec().replicas == Replicas::EveryNode;
-    let is_counted = |task: &TaskRecord| !is_per_node || state.is_present(task.node);
+    let is_counted = |task: &TaskRecord| {
+        state.is_present(task.node) || (!is_per_node && !state.is_device(task.node))
+    };
     let wanted = state.tasks_of(&service.name).filter(|task| task.should_run);
     wanted.filter(|task| is_up(task) && is_counted(task)).count()
 }
@@ -148,7 +150,7 @@ fn readiness_problem(
     unplaced: &UnplacedReplicas,
 ) -> Option<Problem> {
     let name = &service.name;
-    let desired = state.desired_replicas(service);
+    let desired = state.expected_replicas(service);
     if up < desired as usize {
         let is_failed_job = |task: &&TaskRecord| task.should_run && state.is_failed_job(task);
         if let Some(task) = state.tasks_of(name).find(is_failed_job) {
@@ -201,8 +203,9 @@ fn why_tasks_are_missing(
     if let Some(reason) = first_unplaced_reason(unplaced, &service.name) {
         return Some(reason.to_owned());
     }
-    let mut tasks_not_up =
-        state.tasks_of(&service.name).filter(|task| task.should_run && !task.is_up());
+    let mut tasks_not_up = state
+        .tasks_of(&service.name)
+        .filter(|task| task.should_run && !task.is_up() && !state.is_absent_device(task.node));
     if let Some(error) = tasks_not_up.find_map(TaskRecord::problem) {
         return Some(error.to_owned());
     }
@@ -250,7 +253,10 @@ fn migration_obstacle(
 /// volume is there.
 fn pinned_to_lost_node(state: &State, service: &str) -> Option<Problem> {
     let is_on_lost_node = |task: &TaskRecord| {
-        state.nodes.get(&task.node).is_some_and(|node| node.state == NodeState::Lost)
+        state
+            .nodes
+            .get(&task.node)
+            .is_some_and(|node| node.state == NodeState::Lost && !node.is_device())
     };
     let mut stranded =
         state.tasks_of(service).filter(|task| task.should_run && is_on_lost_node(task));
@@ -299,8 +305,9 @@ fn split_file(state: &State, service: &str) -> Option<Problem> {
 /// service's working tasks.
 fn unreported_task_error(state: &State, service: &ServiceRecord, up: usize) -> Option<Problem> {
     let name = &service.name;
-    let has_enough_tasks = up >= state.desired_replicas(service) as usize;
-    let task = state.judged_tasks(service).filter(|task| task.should_run).find(|task| {
+    let has_enough_tasks = up >= state.expected_replicas(service) as usize;
+    let is_judged = |task: &&TaskRecord| task.should_run && !state.is_absent_device(task.node);
+    let task = state.judged_tasks(service).filter(is_judged).find(|task| {
         // A running task can have an error that does not stop it. For example, some of its log
         // output was lost, or its node cannot download the image for the next update. This is never
         // an old error, because errors are cleared when a task starts to run.

@@ -43,9 +43,18 @@ pub(super) fn reason_pinned_to_node(state: &State, task: &TaskRecord) -> Option<
         });
     }
 
+    // A device keeps its tasks while it is absent. A scheduled run must give way to the next one.
+    let node = state.nodes.get(&task.node)?;
+    if state.is_absent_device(node.id)
+        && state.is_expected_back(node)
+        && state.spec_of(task).is_some_and(|spec| spec.schedule.is_none())
+    {
+        return Some(format!("it stays on the absent device {}", node.name));
+    }
+
     // Tasks that share a network namespace can only move together. Searching for them is slow, so
     // do it only if the node no longer takes tasks, and this task would have to move.
-    if state.takes_tasks(state.nodes.get(&task.node)?) {
+    if state.takes_tasks(node) {
         return None;
     }
     for other in state.sharing_with(task) {

@@ -63,9 +63,10 @@ impl UnconfirmedTasks {
 /// is blocked once the node has kept reporting without the task for `UNCONFIRMED_MS_MAX`.
 pub(super) fn condition_if_unconfirmed(input: &PlanInput, service: &str) -> Option<Condition> {
     let PlanInput { state, observed, now, .. } = *input;
-    // The leader, which runs this code, always knows about its own tasks.
+    // The leader, which runs this code, always knows about its own tasks. A device is silent for as
+    // long as it has no news.
     let is_silent = |node| {
-        if node == input.me {
+        if node == input.me || state.is_device(node) {
             return false;
         }
         !observed.has_heard(node) || now.mono > observed.heard_at(node) + 2 * REPORT_INTERVAL_MS

@@ -469,7 +469,7 @@ impl Replica {
 
         // A leader or a lone node has nobody to report to. Raft may have just elected this node,
         // before the daemon has taken up the leader's duties.
-        let is_only_node = self.state.nodes.len() == 1;
+        let is_only_node = self.state.has_one_server();
         if consensus.is_leader() || is_only_node {
             return false;
         }

@@ -358,7 +358,7 @@ pub(super) fn possible_managers<'a>(
             node.member.is_none()
         }
     };
-    let other_nodes = state.nodes.values().filter(|node| node.id != config.node);
+    let other_nodes = state.servers().filter(|node| node.id != config.node);
     let nodes = other_nodes.filter(is_eligible).filter(needs_asking);
     nodes.map(|node| ManagerAddress::to(node.id, node.address.clone()))
 }

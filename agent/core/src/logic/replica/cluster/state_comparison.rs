@@ -67,7 +67,7 @@ impl StateComparison {
 pub(super) fn takes_part_in_comparison(state: &State, config: &Config) -> bool {
     state.allows(kinds::COMPARED_STATES)
         && config.rollback_log_version.is_none()
-        && state.nodes.len() > 1
+        && state.servers().nth(1).is_some()
 }
 
 impl Replica {

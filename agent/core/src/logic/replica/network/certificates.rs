@@ -159,7 +159,7 @@ impl Replica {
 
             // A node can answer a challenge only for an order that it knows, so let all learn of
             // it.
-            CertificateResult::Ordered { .. } if self.state.nodes.len() > 1 => {
+            CertificateResult::Ordered { .. } if !self.state.has_one_server() => {
                 leading.observed.order_moved(name);
                 leading.observed.order_pauses(name, now + ORDER_SPREADS_MS);
             }

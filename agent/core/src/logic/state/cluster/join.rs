@@ -79,6 +79,12 @@ impl State {
         if let Err(reason) = check_new_token(&record, ttl_ms) {
             return CommandOutcome::refused("invalid", reason);
         }
+        if record.role != Role::Device
+            && let Some(Err(reason)) =
+                record.labels.as_ref().map(|it| self.check_claims_no_role(it))
+        {
+            return CommandOutcome::refused("invalid", reason);
+        }
         if self.tokens.len() >= TOKENS_MAX {
             let Some(oldest) = self.oldest_unusable_token() else {
                 return CommandOutcome::because(RefusalReason::TooManyTokens { max: TOKENS_MAX });
@@ -128,6 +134,9 @@ impl State {
         if let Err(refused) = self.check_can_add_node(&joiner) {
             return refused;
         }
+        if let Err(reason) = self.check_description_for_role(credential, &joiner) {
+            return CommandOutcome::refused("invalid", reason);
+        }
         // Use the credential last, so that a refused request does not consume it.
         let granted_role = match credential {
             JoinCredential::Token(id) => self.use_token(id, &mut joiner),
@@ -138,11 +147,15 @@ impl State {
             Err(refused) => return refused,
         };
 
-        // Keep node names unique. A lost node gives up its name to the new node; in any other
-        // conflict, the new node gets a suffix.
-        self.free_name_of_lost(&joiner.name);
-        if self.nodes.values().any(|node| node.name == joiner.name) {
-            joiner.name = name_with_id_suffix(&joiner.name, joiner.id);
+        // Keep node names unique. A lost server gives up its name to a new server; in any other
+        // conflict, the new server gets a suffix.
+        if highest_role == Role::Device {
+            joiner.name = self.name_for_new_device(credential, &joiner);
+        } else {
+            self.free_name_of_lost(&joiner.name);
+            if self.nodes.values().any(|node| node.name == joiner.name) {
+                joiner.name = name_with_id_suffix(&joiner.name, joiner.id);
+            }
         }
         let id = joiner.id;
         let mut node = new_node_record(joiner, highest_role, self.stamp_ms);
@@ -404,7 +417,7 @@ pub(in crate::logic::state) fn name_with_id_suffix(name: &str, id: NodeId) -> St
     format!("{name}-{:.4}", id.to_string())
 }
 
-pub(super) fn is_invalid_text(text: &str) -> bool {
+pub(in crate::logic::state) fn is_invalid_text(text: &str) -> bool {
     text.len() > NAME_BYTES_MAX || text.chars().any(char::is_control)
 }
 
@@ -446,7 +459,7 @@ fn answer_repeated_join(existing: &NodeRecord, joiner: &JoiningNode) -> CommandO
     CommandOutcome::Joined { node: joiner.id, stamp_ms: existing.joined_ms }
 }
 
-fn invalid_labels() -> String {
+pub(in crate::logic::state) fn invalid_labels() -> String {
     format!("at most {LABELS_MAX} labels of {NAME_BYTES_MAX} printable bytes each")
 }
 

@@ -37,7 +37,10 @@ impl State {
         let node_name = node.name.clone();
         for kill in new_kills {
             // A node may report about its own tasks only.
-            if self.tasks.get(&kill.task).is_some_and(|task| task.node != id) {
+            let task = self.tasks.get(&kill.task);
+            // A device that invented services could displace all other events from the history.
+            let is_invented = task.is_none_or(|task| task.service != kill.service);
+            if task.is_some_and(|task| task.node != id) || (is_invented && self.is_device(id)) {
                 continue;
             }
             let subject = format!("{}.{}", kill.service, kill.task.0);

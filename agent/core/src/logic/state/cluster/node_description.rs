@@ -7,7 +7,7 @@ use crate::logic::{
 };
 use disco_model::{
     base::{ids::NodeId, limits::LABELS_MAX},
-    cluster::node::{NodeRecord, NodeState},
+    cluster::node::{NodeRecord, NodeState, ROLE_LABEL},
 };
 use std::collections::BTreeMap;
 
@@ -40,6 +40,11 @@ impl State {
             || labels.iter().any(is_invalid_label)
         {
             return Err("the node's name or labels are not valid".into());
+        }
+
+        // A server of an earlier release may have this label already.
+        if labels.get(ROLE_LABEL) != node.labels.get(ROLE_LABEL) {
+            self.check_claims_no_role(labels)?;
         }
 
         // If another node has the name, add a suffix, or retain the suffix that this node has.
@@ -83,16 +88,15 @@ impl State {
         }
     }
 
-    /// Renames a lost node so that a new node can take its name. A new node with the same name is
+    /// Renames a lost server so that a new one can take its name. A new node with the same name is
     /// probably the lost node's replacement.
     pub(super) fn free_name_of_lost(&mut self, name: &str) {
         if !self.allows(kinds::DESCRIPTIONS) {
             return;
         }
-        if let Some(lost) =
-            self.nodes.values().find(|node| node.name == name && node.state == NodeState::Lost)
-        {
-            self.rename_node(lost.id, name_with_id_suffix(name, lost.id));
+        let lost = self.servers().find(|node| node.name == name && node.state == NodeState::Lost);
+        if let Some(id) = lost.map(|node| node.id) {
+            self.rename_node(id, name_with_id_suffix(name, id));
         }
     }
 }

@@ -30,7 +30,10 @@ impl State {
     /// could not be committed to the Raft log.
     pub(crate) fn shutdown_order(&self, id: NodeId) -> Option<ShutdownOrder> {
         let node = self.nodes.get(&id)?;
-        if self.nodes.len() == 1 || self.destroying || !self.announcement_protects_volume(id, node)
+        if self.has_one_server()
+            || node.is_device()
+            || self.destroying
+            || !self.announcement_protects_volume(id, node)
         {
             return None;
         }
@@ -93,7 +96,11 @@ impl State {
         // If all servers reboot at once, the last ones find no leader. So when the first one is
         // back, each other node counts as shut down until it reports.
         if boot.is_none() && has_announced(node) && self.is_majority_shut_down() {
-            for peer in self.nodes.values_mut().filter(|peer| peer.state != NodeState::Lost) {
+            for peer in self
+                .nodes
+                .values_mut()
+                .filter(|peer| peer.state != NodeState::Lost && !peer.is_device())
+            {
                 peer.shutdown.get_or_insert(PlannedShutdown::Presumed);
             }
         }

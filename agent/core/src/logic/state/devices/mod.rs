@@ -1,8 +1,10 @@
 //! Devices: nodes that are often off, and that may be stolen. All other nodes are *servers*.
 //! Decision 0036 has the rules that follow from these two facts.
 
+mod absence;
+mod names;
 mod placement;
-
+pub(super) mod problems;
 mod volumes;
 
 use crate::logic::state::State;

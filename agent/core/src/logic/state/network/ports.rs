@@ -185,10 +185,11 @@ impl State {
     /// recorded. It should not if it is recorded already, or if the service no longer declares that
     /// port.
     pub(crate) fn is_new_port_in_use(&self, node: NodeId, conflict: &PortInUse) -> bool {
-        let is_declared = self
-            .services
-            .get(&conflict.port.target)
-            .is_some_and(|service| conflict.port.is_among(&service.spec().ports));
+        let is_declared = self.services.get(&conflict.port.target).is_some_and(|service| {
+            let device = self.nodes.get(&node).filter(|node| node.is_device());
+            conflict.port.is_among(&service.spec().ports)
+                && device.is_none_or(|node| self.admits(node, &service.name, service.spec()))
+        });
         let is_recorded = self.ports_in_use(&conflict.port.target, node).any(|recorded| {
             (&recorded.port, recorded.only_ipv6) == (&conflict.port, conflict.only_ipv6)
         });

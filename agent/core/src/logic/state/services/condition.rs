@@ -221,7 +221,8 @@ impl<'a> Assessor<'a> {
             return true;
         }
         let mut healthy = 0;
-        for task in self.state.judged_tasks(service) {
+        let tasks = self.state.judged_tasks(service);
+        for task in tasks.filter(|task| !self.state.is_absent_device(task.node)) {
             // A node on which the update has failed keeps its old task, and has a problem of its own.
             if is_current(service, task) || (task.should_run && service.has_failed_on(task.node)) {
                 healthy += u32::from(task.is_healthy(self.node_state_of(task)));
@@ -229,11 +230,11 @@ impl<'a> Assessor<'a> {
                 return false;
             }
         }
-        let desired = self.state.desired_replicas(service);
+        let desired = self.state.expected_replicas(service);
 
         // Autoscaling may ask for more tasks than the nodes can hold, so its minimum is enough.
         let min_healthy = match service.spec().replica_range() {
-            Some(range) if service.manual_replicas.is_none() => range.min,
+            Some(range) if service.manual_replicas.is_none() => range.min.min(desired),
             _ => desired,
         };
         (min_healthy..=desired).contains(&healthy) && self.does_its_work(service)
@@ -275,8 +276,9 @@ impl<'a> Assessor<'a> {
 
     /// Returns the reason and a message if one of the service's current tasks has failed for good.
     fn task_failure(&self, service: &ServiceRecord) -> Option<(Reason, String)> {
-        let task =
-            self.current_tasks(service).find(|task| task.last_report.state == TaskState::Failed)?;
+        let task = self.current_tasks(service).find(|task| {
+            task.last_report.state == TaskState::Failed && !self.state.is_absent_device(task.node)
+        })?;
         let message = task.problem().unwrap_or("it exited");
         Some((Reason::Exited, format!("task {} has failed: {message}", task_display_name(task))))
     }

@@ -78,6 +78,7 @@ impl State {
     fn order_for_task(&self, task: &TaskRecord, auth_ports: Option<&BTreeSet<u16>>) -> TaskOrder {
         let name = &task.service;
         let service = self.services.get(name);
+        let node = self.nodes.get(&task.node);
 
         // The spec of a removed service no longer exists. Its tasks only have to stop, and the node
         // has stored how to stop them.
@@ -159,6 +160,8 @@ impl State {
             has_renamed_volume: self.mounts_renamed_volume(&spec),
             port_in_use: self.port_in_use(task).cloned().map(Box::new),
             earlier_image: rollback_spec.and_then(|spec| spec.container.as_ref()?.image.digest),
+            node_labels: node.map(|node| node.labels.clone()).unwrap_or_default(),
+            device_name: node.filter(|node| node.is_device()).map(|node| node.name.clone()),
             spec: self.permitted_spec(name, spec),
         }
     }
@@ -689,11 +692,14 @@ impl State {
         // routine, so that they do not displace important ones. `None` is the default importance.
         let is_cron_job = spec.is_some_and(|spec| spec.schedule.is_some());
         let is_run_or_build = awaits_program(service);
-        let normal_importance = (is_run_or_build || is_cron_job).then_some(Importance::Routine);
+        // So do the tasks of a fleet.
+        let on_device = self.is_device(node).then_some(Importance::Routine);
+        let normal_importance =
+            (is_run_or_build || is_cron_job).then_some(Importance::Routine).or(on_device);
 
         if let Some((description, importance)) = exit_event(change, spec, normal_importance) {
             let text = format!("on {node_name}: {description}");
-            self.event_with_importance(importance, "task.exited", &subject, &text);
+            self.event_with_importance(importance.or(on_device), "task.exited", &subject, &text);
         }
         if current.state == TaskState::Running && before.state != TaskState::Running {
             self.event_with_importance(

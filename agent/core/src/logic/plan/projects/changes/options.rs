@@ -64,6 +64,7 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
         seeds,
         network_range,
         trusted_proxies,
+        device_absence_ms: _,
     } = settings;
 
     let below_min = match below_min {
@@ -79,6 +80,7 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
         ("nodes", nodes.map_or("fixed".into(), |range| range.to_string())),
         ("max_launches_per_hour", max_launches_per_hour.to_string()),
         ("replace_after", replace_after_ms.map_or("never".into(), duration)),
+        ("device_absence", duration(settings.tolerated_absence_ms())),
         ("notify", notify.as_deref().map_or("nobody".into(), notice::shown)),
         ("heartbeat", heartbeat.as_deref().map_or("none".into(), notice::shown)),
     ];

@@ -24,7 +24,7 @@ fn awaits_memory_reports(input: &PlanInput) -> bool {
     let is_new_leader = now.mono < observed.since + MEMORY_REPORTED_WITHIN_MS;
     let is_unreported =
         |node: &NodeRecord| state.takes_tasks(node) && observed.memory.of(node.id).is_none();
-    observed.memory.knows_anything() && is_new_leader && state.nodes.values().any(is_unreported)
+    observed.memory.knows_anything() && is_new_leader && state.servers().any(is_unreported)
 }
 
 impl<'a> ServicePlan<'a> {

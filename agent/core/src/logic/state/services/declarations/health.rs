@@ -72,7 +72,7 @@ impl State {
         }
 
         let (up, starting) = self.count_up_and_starting(&service.name);
-        let desired = self.desired_replicas(service);
+        let desired = self.expected_replicas(service);
         let has_changed = if service.healthy {
             let is_stopped_by_user = service.manual_stop.is_some();
             !is_stopped_by_user && up + starting < desired
@@ -93,7 +93,8 @@ impl State {
     /// replicas that exited as intended count.
     fn count_up_and_starting(&self, name: &str) -> (u32, u32) {
         let (mut up, mut starting) = (0, 0);
-        for task in self.tasks_of(name).filter(|task_record| task_record.should_run) {
+        let wanted = self.tasks_of(name).filter(|task| task.should_run);
+        for task in wanted.filter(|task| !self.is_absent_device(task.node)) {
             let node = self.nodes.get(&task.node).map(|node_record| node_record.state);
             // A task that has ended as intended counts as up even if its node is lost. Older
             // releases did not count such a task.
