@@ -657,6 +657,8 @@ pub struct ServiceView {
     /// The number of replicas wanted now. A number set by hand overrides the number in the spec.
     /// For `every-node`, this is the number of eligible nodes.
     pub desired: u32,
+    /// The service is one of devices, so no cloud's firewall opens the ports that it publishes.
+    pub is_on_devices: bool,
     pub tasks: Vec<TaskRecord>,
     /// Why replicas are missing, with one sentence for each reason.
     pub unplaced: Vec<String>,

@@ -3,6 +3,19 @@
 
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs, UdpSocket};
 
+/// The address of the machine's end of each connection to a network namespace of Disco. It is the
+/// only address that a container reaches without routing.
+pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 1);
+/// How the names of these ends begin. Four hexadecimal digits follow.
+pub const INTERFACE_PREFIX: &str = "disco";
+
+/// Whether Disco has made the network interface with this name. Its addresses exist on every node,
+/// and lead to none from outside.
+pub fn is_interface_of_disco(name: &str) -> bool {
+    let is_number = |text: &str| text.len() == 4 && text.bytes().all(|it| it.is_ascii_hexdigit());
+    name.strip_prefix(INTERFACE_PREFIX).is_some_and(is_number)
+}
+
 /// Returns the local IP address on which this node should listen. `host` is the name or address at
 /// which other nodes reach it, so this may query a name server. Returns 0.0.0.0 if no interface has
 /// that address, as behind NAT.
@@ -79,4 +92,15 @@ pub fn unbound(
         sockopt::set_ipv6_v6only(&socket, true)?;
     }
     Ok(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_interfaces_that_disco_makes_count_as_its_own() {
+        let names = ["discofc00", "disco0001", "disco0", "discovery", "eth0"];
+        assert_eq!(names.map(is_interface_of_disco), [true, true, false, false, false]);
+    }
 }

@@ -1,16 +1,58 @@
-//! Watches for changes to this machine's IP address while the node runs.
+//! Chooses the address that this node advertises, and watches for changes to it while the node runs.
 //!
 //! When the daemon starts, it passes this address to the runner, to the links between services and
 //! to the environment of new tasks. When the address changes, the daemon therefore restarts itself
 //! in the same process, as it does after an upgrade. Tasks keep running.
 
-use super::config::Config;
+use super::{
+    config::{Config, ConfigError},
+    data_dir::DataDir,
+};
 use crate::drivers::{inbox::ReplicaHandle, programs::ProgramStore};
 use disco_model::io::Input;
 use disco_os::syscall;
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    net::{Ipv6Addr, SocketAddr},
+    time::Duration,
+};
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
+
+/// Returns the address to advertise, and saves it. If the machine has no usable address, a node that
+/// belongs to a cluster (`has_identity`) keeps its last one, so that it can start its tasks without
+/// a network. `follow` then waits for an address.
+///
+/// # Errors
+/// The machine has no usable address, and the node is new.
+pub(super) fn at_start(
+    config: &mut Config,
+    data_dir: &DataDir,
+    has_identity: bool,
+) -> Result<String, ConfigError> {
+    let last = data_dir.last_address();
+    let error = match config.advertised(config.listen) {
+        Ok(address) => {
+            // A full disk must not keep the node from starting.
+            if last.as_ref() != Some(&address)
+                && let Err(error) = data_dir.save_address(&address)
+            {
+                log::warn!("cannot save this node's address: {error}");
+            }
+            return Ok(address);
+        }
+        Err(error) => error,
+    };
+
+    let last = last.and_then(|address| address.parse::<SocketAddr>().ok());
+    let Some(mut last) = last.filter(|_| has_identity) else { return Err(error) };
+    last.set_port(config.listen.port());
+    // The default of `listen` follows from the machine's addresses, and is IPv4 if it has none.
+    if last.is_ipv6() && config.listen.ip().is_unspecified() {
+        config.listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
+    }
+    log::warn!("{error}; the node keeps its last address, {last}");
+    Ok(last.to_string())
+}
 
 /// Restarts the daemon when no network interface has the advertised address any more, and the
 /// machine has another usable address. Does nothing if the configuration sets a fixed address with

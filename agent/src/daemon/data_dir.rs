@@ -56,6 +56,7 @@ pub(super) struct Identity {
     pub is_device: bool,
 }
 
+const ADDRESS: &str = "address";
 const DISK_TEST: &str = "disk-test";
 const ASSIGNMENT: &str = "assignment";
 /// The name under which [`SecretCipher`] encrypts the ingress table in the file `assignment`. The
@@ -174,6 +175,15 @@ impl DataDir {
         };
         let text = toml::to_string(&file).expect("plain fields always serialize as a TOML table");
         self.save("identity.toml", text.as_bytes())
+    }
+
+    /// The address that this node has advertised last, if it is saved and readable.
+    pub(super) fn last_address(&self) -> Option<String> {
+        read(&self.file(ADDRESS)).ok().flatten()
+    }
+
+    pub(super) fn save_address(&self, address: &str) -> Result<(), DataDirError> {
+        self.save(ADDRESS, address.as_bytes())
     }
 
     /// The managers that this node knew before it stopped. After a restart, the node finds its

@@ -322,3 +322,28 @@ fn the_name_and_the_labels_follow_the_configuration_at_each_start() {
     });
     assert!(named(&status, "helper").labels.is_empty());
 }
+
+#[test]
+fn without_an_address_a_member_keeps_its_last_one_and_a_new_node_fails() {
+    let lose_address = |node: &Daemon| {
+        let path = node.folder().join("disco.toml");
+        let config = std::fs::read_to_string(&path).expect("the node has a configuration");
+        let advertise = format!("advertise = \"{}\"", node.address);
+        let config = config.replace(&advertise, "bind_interface = \"nosuch0\"");
+        std::fs::write(path, config).expect("the disk works");
+    };
+
+    let mut member = Daemon::originate();
+    member.until("the node leads", |status| status.leader.is_some());
+    member.stop();
+    lose_address(&member);
+    member.start();
+    let status = member.until("the node leads again", |status| status.leader.is_some());
+    assert_eq!(named(&status, "n1").address, member.address);
+
+    let mut new = Daemon::new("originate = true\n");
+    lose_address(&new);
+    new.start();
+    assert!(!new.ended().success());
+    assert!(new.log().contains("has no address that other nodes could reach"), "{}", new.log());
+}

@@ -16,52 +16,52 @@ use tonic::{Code, Status, body::Body, client::GrpcService};
 /// the connection fails. `token`: the caller needs a join token. Any other word is the code of the
 /// refusal.
 const TABLE: &str = "
-                 | none            | foreign | removed | worker | expired | manager | leader | admin  | revoked | forged   | deploy | read   | socket
-Disco/Write      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
-Disco/Read       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | yes    | yes
-Disco/Watch      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | yes    | yes
-Disco/Plan       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
-Disco/Eval       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
-Disco/Recover    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
-Disco/Backup     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
-Disco/Restore    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
-Disco/Logs       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
-Disco/IssueAdmin | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
-Disco/KeepProgram | unauthenticated | tls    | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
-Disco/Usage      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | yes    | yes
-Disco/UsageHistory | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | yes    | yes
-Disco/Machine    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | yes    | yes
-Disco/Exec       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
-Disco/NewestImage | unauthenticated | tls    | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
-Disco/PushImage  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
-Disco/Volume     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
-Disco/Tunnel     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
-Disco/Program    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
-Join/Join        | yes             | tls     | yes     | yes    | yes     | yes     | yes    | yes    | yes     | yes      | yes    | yes    | yes
-Peer/Raft        | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/Snapshot    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/Report      | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/Echo        | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/Invite      | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/Callbacks   | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/Enlist      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/Discharge   | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/Renew       | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/TaskLogs    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/KeepProgram | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/NodeUsage   | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/NodeHistory | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/NodeMachine | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/NodeVolume  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/NodeMirror  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/TaskExec    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/TaskTunnel  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/ImageDocuments | unauthenticated | tls  | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/ImageFile   | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/CopyImage   | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/Program     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/Forward     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-GET /artifact/   | token           | tls     | token   | token  | token   | yes     | yes    | yes    | token   | token    | token  | token  | yes
+                 | none            | foreign | removed | worker | device | expired | manager | leader | admin  | revoked | forged   | deploy | read   | socket
+Disco/Write      | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
+Disco/Read       | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | yes    | yes
+Disco/Watch      | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | yes    | yes
+Disco/Plan       | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
+Disco/Eval       | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/Recover    | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/Backup     | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/Restore    | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/Logs       | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
+Disco/IssueAdmin | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/KeepProgram | unauthenticated | tls    | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/Usage      | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | yes    | yes
+Disco/UsageHistory | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | yes    | yes
+Disco/Machine    | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | yes    | yes
+Disco/Exec       | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
+Disco/NewestImage | unauthenticated | tls    | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
+Disco/PushImage  | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
+Disco/Volume     | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/Tunnel     | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/Program    | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Join/Join        | yes             | tls     | yes     | yes    | yes    | yes     | yes     | yes    | yes    | yes     | yes      | yes    | yes    | yes
+Peer/Raft        | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Snapshot    | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Report      | unauthenticated | tls     | removed | yes    | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Echo        | unauthenticated | tls     | removed | yes    | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Invite      | unauthenticated | tls     | removed | yes    | denied | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Callbacks   | unauthenticated | tls     | removed | yes    | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Enlist      | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Discharge   | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Renew       | unauthenticated | tls     | removed | yes    | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/TaskLogs    | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/KeepProgram | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/NodeUsage   | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/NodeHistory | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/NodeMachine | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/NodeVolume  | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/NodeMirror  | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/TaskExec    | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/TaskTunnel  | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/ImageDocuments | unauthenticated | tls  | removed | yes    | denied | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/ImageFile   | unauthenticated | tls     | removed | yes    | denied | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/CopyImage   | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Program     | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Forward     | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+GET /artifact/   | token           | tls     | token   | token  | token  | token   | yes     | yes    | yes    | token   | token    | token  | token  | yes
 ";
 
 /// The first column of a line, and all other columns.
@@ -246,9 +246,10 @@ fn stage() -> (Vec<Daemon>, Vec<(&'static str, Intruder)>) {
     let join = |name: &str, role: &str| Daemon::join(name, &leader.token(role), &[&leader.address]);
     let manager = join("manager", "manager");
     let worker = join("worker", "worker");
+    let device = join("device", "device");
     let removed = join("removed", "worker");
-    let status = leader.until("a voter, a learner and two workers", |status| {
-        status.nodes.iter().filter(|node| node.state == "ready").count() == 4
+    let status = leader.until("a voter, a learner, two workers and a device", |status| {
+        status.nodes.iter().filter(|node| node.state == "ready").count() == 5
             && status.learners.len() == 1
     });
     foreign.until("the node leads", |status| status.leader.is_some());
@@ -271,6 +272,7 @@ fn stage() -> (Vec<Daemon>, Vec<(&'static str, Intruder)>) {
         ("foreign", Intruder::let_in(&foreign)),
         ("removed", Intruder::posing_as(&removed)),
         ("worker", Intruder::posing_as(&worker)),
+        ("device", Intruder::posing_as(&device)),
         ("expired", Intruder::showing(expired, key)),
         ("manager", Intruder::posing_as(&manager)),
         ("leader", Intruder::posing_as(&leader)),
@@ -294,9 +296,9 @@ fn stage() -> (Vec<Daemon>, Vec<(&'static str, Intruder)>) {
         .write(v1::write_request::Op::NodeRemove(v1::NodeRemove { node: "removed".into() }))
         .expect("the leader removes the node");
     until("the removed node is not listed any more", BOUND, || {
-        (leader.status().ok()?.nodes.len() == 3).then_some(())
+        (leader.status().ok()?.nodes.len() == 4).then_some(())
     });
-    (vec![leader, foreign, manager, worker, removed], callers)
+    (vec![leader, foreign, manager, worker, device, removed], callers)
 }
 
 #[test]

@@ -309,7 +309,7 @@ pub fn status(view: StatusView) -> v1::Status {
         learners: view.learners.into_iter().map(|member| member.0).collect(),
         finishing_opens: view.finishing_opens.clone(),
         open_ports: Some(open_ports(open_port::open_ports(
-            view.services.iter().map(|service| service.record.spec()),
+            view.services.iter().map(|service| (service.record.spec(), service.is_on_devices)),
         ))),
         services: view
             .services
@@ -605,6 +605,7 @@ fn service(
         record,
         project_version,
         desired,
+        is_on_devices: _,
         tasks,
         unplaced,
         condition,

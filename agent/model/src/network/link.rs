@@ -98,6 +98,14 @@ pub struct LinkTable {
     #[n(20)]
     #[cbor(default)]
     pub leaving_tasks: Vec<TaskNumber>,
+    /// The nodes that may forward visitors to this node's tasks: all servers. `None` if no task
+    /// here takes visitors, or if the cluster cannot have devices yet; any node may then.
+    #[n(23)]
+    pub visitor_nodes: Option<Vec<NodeId>>,
+    /// The devices that use this node as their relay to and from `relayed_nodes`, sorted.
+    #[n(24)]
+    #[cbor(default)]
+    pub relayed_devices: Vec<NodeId>,
 }
 
 /// A node that relays traffic between two other nodes, each of which can open connections but
@@ -127,6 +135,14 @@ impl LinkTable {
             .flat_map(|target| &target.endpoints)
             .flat_map(|endpoint| endpoint.ports.keys().copied())
             .chain(external_port)
+    }
+
+    /// Whether this node may relay a connection between these two nodes. It never does between two
+    /// devices.
+    pub fn relays_between(&self, first: NodeId, second: NodeId) -> bool {
+        let is_server = |node| self.relayed_nodes.contains(&node);
+        let is_known = |node| is_server(node) || self.relayed_devices.binary_search(&node).is_ok();
+        is_known(first) && is_known(second) && (is_server(first) || is_server(second))
     }
 
     pub fn all_published(&self) -> impl Iterator<Item = &PublishedPort> {
@@ -207,7 +223,8 @@ pub struct TaskEndpoint {
     pub task: TaskNumber,
     #[n(1)]
     pub node: NodeId,
-    /// The address at which other nodes reach the node: `host:port`.
+    /// The address at which other nodes reach the node: `host:port`. Empty for a device, which
+    /// makes all its connections itself.
     #[n(2)]
     pub address: String,
     /// The ports on which the task listens. Maps the port that callers ask for to the port in the
@@ -232,7 +249,7 @@ pub struct AllowedCaller {
     #[n(1)]
     pub target: String,
     /// The nodes with tasks of the calling service. No other node may connect on behalf of that
-    /// service. Empty for visitors, because any node may forward their connections.
+    /// service. Empty for visitors, whose nodes are `LinkTable::visitor_nodes`.
     #[n(2)]
     pub nodes: Vec<NodeId>,
 }

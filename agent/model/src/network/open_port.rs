@@ -79,13 +79,18 @@ pub struct RuleCount {
 
 /// Returns the ports that a cloud's firewall must open for these services: 80 and 443 if a service
 /// has a public name, and each published port that is not bound to a loopback address.
-pub fn open_ports<'a>(services: impl IntoIterator<Item = &'a ServiceSpec>) -> BTreeSet<OpenPort> {
-    let ports_of_service = |spec: &'a ServiceSpec| {
+///
+/// Each spec comes with whether it is that of a service of devices, whose published ports open only
+/// there.
+pub fn open_ports<'a>(
+    services: impl IntoIterator<Item = (&'a ServiceSpec, bool)>,
+) -> BTreeSet<OpenPort> {
+    let ports_of_service = |(spec, is_on_devices): (&'a ServiceSpec, bool)| {
         let web_ports = spec.public.iter().flat_map(|_| [80, 443]).map(OpenPort::tcp);
         web_ports.chain(
             spec.ports
                 .iter()
-                .filter(|port| !port.is_local())
+                .filter(move |port| !is_on_devices && !port.is_local())
                 .filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp })),
         )
     };

@@ -1,9 +1,9 @@
 //! The cluster's network: the addresses of nodes, services and tasks, and what one node must know
 //! about them.
 //!
-//! All addresses lie in one /16, the *range*. Its first 1,024 addresses are for nodes, and its last
-//! 1,024 for the connection between a switch and its machine. Services get the rest in *blocks* of
-//! 16, and each task has an address in a block of its service.
+//! All addresses lie in one /16, the *range*. Its first 1,024 addresses are for servers, and its
+//! last 1,024 for the connection between a switch and its machine. Services get the rest in *blocks*
+//! of 16, and each task has an address in a block of its service.
 
 use crate::base::ids::{NodeId, TaskNumber};
 pub use crate::base::ipv4_address::Ipv4Address;
@@ -158,14 +158,22 @@ pub struct NetworkTable {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct NetworkPeer {
+    /// 0.0.0.0 for a device, which sends packets only from the addresses of its tasks.
     #[n(0)]
     pub address: Ipv4Address,
-    /// `host:port` of the peer's daemon.
+    /// `host:port` of the peer's daemon. Empty for a device, which makes all its connections
+    /// itself.
     #[n(1)]
     pub at: String,
     /// The leader does not hear from the peer's daemon. The peer's tasks may still run.
     #[n(2)]
     pub is_lost: bool,
+}
+
+impl NetworkPeer {
+    pub fn is_device(&self) -> bool {
+        self.address == Ipv4Address(0)
+    }
 }
 
 /// A service in the network.

@@ -18,7 +18,7 @@ use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// A service in the replicated state.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ServiceRecord {
     #[n(0)]
     pub name: String,
@@ -243,9 +243,10 @@ pub struct Rerun {
     pub version: Option<u64>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub enum Rollout {
     /// The tasks of the newest version are being started, or wait for another service.
+    #[default]
     #[n(0)]
     InProgress,
     #[n(1)]
@@ -260,6 +261,24 @@ impl ServiceRecord {
     pub fn device_decision(&self, spec: &ServiceSpec) -> Option<bool> {
         let (version, _) = self.specs.iter().rfind(|(_, stored)| stored.is_placed_like(spec))?;
         Some(self.device_versions.iter().flatten().any(|selected| selected == version))
+    }
+
+    /// Returns a copy with only what the link table of `node` depends on. It lacks the lists that
+    /// grow with the number of nodes.
+    pub fn outline(&self, node: NodeId) -> ServiceRecord {
+        let conflicts = self.ports_in_use.iter().flatten().filter(|(holder, _)| *holder == node);
+        ServiceRecord {
+            name: self.name.clone(),
+            version: self.version,
+            specs: self.specs.clone(),
+            device_versions: self.device_versions.clone(),
+            manual_replicas: self.manual_replicas,
+            autoscaled_replicas: self.autoscaled_replicas,
+            rollout: self.rollout.clone(),
+            manual_stop: self.manual_stop,
+            ports_in_use: Some(conflicts.cloned().collect()),
+            ..ServiceRecord::default()
+        }
     }
 
     /// Whether a user has stopped the service, and nobody has started it since.

@@ -201,7 +201,7 @@ impl Config {
     /// which this node listens. The result is `advertise` if that is set, or else an address of
     /// `bind_interface`. If neither is set, the result is `bound`, unless `bound` is a wildcard
     /// address like 0.0.0.0. In that case, the result is the machine's first address that is not a
-    /// loopback address.
+    /// loopback address, nor one of Disco's own.
     ///
     /// # Errors
     /// No interface has a usable address.
@@ -212,7 +212,7 @@ impl Config {
         if self.bind_interface.is_none() && !bound.ip().is_unspecified() {
             return Ok(bound.to_string());
         }
-        let all = syscall::interface_addresses().unwrap_or_default();
+        let all = machine_addresses();
         // Skip link-local IPv6 addresses, because they work only together with a scope id.
         let usable = |(name, ip): &(String, IpAddr)| match &self.bind_interface {
             Some(interface_name) => name == interface_name && !is_link_local(*ip),
@@ -244,6 +244,13 @@ impl Config {
             .map(|token| Some(Secret(token)))
             .ok_or_else(|| ConfigError::TokenFile { path: path.clone() })
     }
+}
+
+/// The machine's interfaces and their addresses, without those that Disco has made for containers.
+fn machine_addresses() -> Vec<(String, IpAddr)> {
+    let mut addresses = syscall::interface_addresses().unwrap_or_default();
+    addresses.retain(|(name, _)| !disco_os::own_address::is_interface_of_disco(name));
+    addresses
 }
 
 /// The default for `listen`: all IPv4 addresses. If the machine has only IPv6 addresses or
@@ -599,8 +606,7 @@ impl Sources {
     /// Returns the configured or default address to listen at. Checks that connections to the
     /// `advertised` address would arrive there.
     fn listen_address(&self, advertised: Option<&str>) -> Result<SocketAddr, ConfigError> {
-        let by_default =
-            || listens_by_default(advertised, &syscall::interface_addresses().unwrap_or_default());
+        let by_default = || listens_by_default(advertised, &machine_addresses());
         let listen = self.take("listen", RawValue::socket)?.unwrap_or_else(by_default);
         if let Some(reason) = advertised.and_then(|advertised| unserved(listen, advertised)) {
             self.conflict("advertise", "listen", reason)?;

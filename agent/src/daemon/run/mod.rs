@@ -11,6 +11,7 @@ mod assembly;
 mod signal_handler;
 
 use super::{
+    address,
     config::{Config, ConfigError, Invocation, ProviderConfig, help, manual},
     data_dir::{DataDir, DataDirError, Identity},
     keys::KeysError,
@@ -272,7 +273,7 @@ fn run_daemon(config: Config, build: BuildFeatures) -> Result<(), RunError> {
 /// opening the store in a child process as a test.
 #[allow(clippy::disallowed_methods, reason = "opens the data dir before the node serves")]
 async fn node(
-    config: Config,
+    mut config: Config,
     (data_dir, store_check): (DataDir, Result<(), StoreError>),
     signals_fd: File,
     spawner: Spawner,
@@ -297,7 +298,7 @@ async fn node(
     };
     let signals =
         Signals::new(signals_fd).map_err(|error| RunError::System("read signals", error))?;
-    let advertised = config.advertised(config.listen)?;
+    let advertised = address::at_start(&mut config, &data_dir, has_identity)?;
     // Box this future to save memory. Otherwise each poll of `node` would reserve stack space for
     // it, even long after it has finished.
     let obtain_identity: Pin<Box<dyn Future<Output = _>>> = Box::pin(async {

@@ -422,7 +422,8 @@ impl ScriptFunctions {
     /// - `hosts`: the addresses of all nodes.
     async fn private_ports(&self) -> Result<Value, String> {
         let status = self.cluster_status().await?;
-        let public = open_ports(status.services.iter().map(|service| service.record.spec()));
+        let public =
+            open_ports(status.services.iter().map(|it| (it.record.spec(), it.is_on_devices)));
 
         let is_off_limits =
             |name: &str| !self.project.owns(name) && !self.has(Permission::Projects);

@@ -139,6 +139,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         services: vec![ServiceView {
             ties: vec![],
             first_check_delay_ms: 0,
+            is_on_devices: false,
             record,
             project_version: None,
             desired: 3,

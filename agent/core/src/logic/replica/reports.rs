@@ -18,7 +18,7 @@ use disco_model::{
     cluster::{condition::NodeCondition, node::is_address},
     command::Command,
     io::ClockReadings,
-    network::table::NetworkLimit,
+    network::{link::LinkTable, table::NetworkLimit},
     problem::Problem,
     query::{Answer, LogFacts, NodeReport},
     report::DOUBLED,
@@ -356,7 +356,12 @@ impl Replica {
             leader: self.config.node,
             leader_address: self.config.address.clone(),
             managers: peers_in(&group, &self.state),
-            removed: self.state.removed.iter().copied().collect(),
+            // A device accepts calls only from `managers`, and must not learn of other devices.
+            removed: if self.state.is_device(reporter) {
+                Vec::new()
+            } else {
+                self.state.removed.iter().copied().collect()
+            },
             orders,
             authorities: self.state.authorities(),
             // Tells the node to leave the Raft group. It stays in the cluster, unlike those in
@@ -383,6 +388,9 @@ impl Replica {
         lease: Option<u64>,
         cached_edition: Option<u64>,
     ) -> Box<NodeOrders> {
+        if self.state.is_device(node) {
+            return self.desired_state_for_device(node, cached_edition);
+        }
         // The edition is a hash of this process's random id (`boot`), its term and a change
         // counter.
         let term = self.raft.consensus().map(|consensus| consensus.term());
@@ -405,6 +413,24 @@ impl Replica {
             report_again_ms: self.report_again_ms(node),
             ..desired
         })
+    }
+
+    /// Like `desired_state_for`, but with nothing that depends on other devices or on other
+    /// projects. So the edition is a hash of the device's own tables.
+    fn desired_state_for_device(
+        &self,
+        device: NodeId,
+        cached_edition: Option<u64>,
+    ) -> Box<NodeOrders> {
+        let mut orders = Box::new(self.orders_for(device));
+        let edition = codec::fingerprint(&codec::encode(&orders.links));
+        let are_left_out = cached_edition == Some(edition);
+        if are_left_out {
+            *orders.links = LinkTable::default();
+        }
+        orders.tables = Some(TableEditions { edition, are_left_out });
+        orders.released_tasks = self.released_tasks_of(device);
+        orders
     }
 
     /// Proposes to record the node's architecture and host name, and the name and the labels from

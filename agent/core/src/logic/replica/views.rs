@@ -22,7 +22,7 @@ use disco_model::{
         limits::{EVENTS_KEPT, OLDER_EVENTS_KEPT},
     },
     problem::Problem,
-    projects::project::ProjectName,
+    projects::{project::ProjectName, secret::SecretName},
     query::{
         MemberView, ProjectView, Query, QueryResult, RotationView, SecretView, ServiceView,
         StatusView,
@@ -41,6 +41,12 @@ const PAGE_MAX: u32 = 512;
 const _: () = assert!(EVENTS_KEPT + OLDER_EVENTS_KEPT <= PAGE_MAX as usize);
 
 impl Replica {
+    /// Answers `Query::Containers`, with the tasks of `device` or else of all nodes.
+    pub(super) fn containers_view(&self, device: Option<NodeId>) -> QueryResult {
+        let decrypt = |key: &SecretName| decrypt_secret_by_name(key, &self.state, &self.config);
+        QueryResult::Containers(self.state.containers(device, &decrypt))
+    }
+
     /// Answers a read-only query from this node's copy of the state.
     pub(super) fn view(&self, query: &Query) -> QueryResult {
         match query {
@@ -77,10 +83,7 @@ impl Replica {
             Query::Losses(node) => QueryResult::Losses(
                 self.with_plan_input(|input| plan::forecasts(input, *node)).unwrap_or_default(),
             ),
-            Query::Containers => QueryResult::Containers(
-                self.state
-                    .containers(&|key| decrypt_secret_by_name(key, &self.state, &self.config)),
-            ),
+            Query::Containers => self.containers_view(None),
             Query::Deploy(project) => QueryResult::Deploy(self.state.deploy_view(project)),
             Query::Variables(project) => {
                 let key = self.config.keyring.as_ref().map(|keyring| &keyring.secrets_key[..]);
@@ -473,6 +476,7 @@ fn services(state: &State) -> Vec<ServiceView> {
         record: record.clone(),
         project_version: state.followed_version(&record.name),
         desired: state.desired_replicas(record),
+        is_on_devices: state.is_device_service(&record.name, record.spec()),
         // What restricts the service to certain nodes, such as a volume or a mounted socket.
         ties: state.ties(&record.name, record.spec()),
         first_check_delay_ms: state.first_check_delay_ms(record),

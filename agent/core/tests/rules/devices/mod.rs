@@ -3,6 +3,7 @@
 mod absence;
 mod guard;
 mod names;
+mod network;
 mod placement;
 mod reports;
 mod volumes;

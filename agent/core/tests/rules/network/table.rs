@@ -320,7 +320,7 @@ fn other_nodes_pass_on_udp_and_ports_at_one_address_and_no_firewall_opens_for_lo
     assert_eq!(other.network.expect("it passes visitors on").services["dns"].public_ports.len(), 3);
     assert!(table_at(&cluster, "dns").peers.contains_key(&NodeId(2)));
     assert_eq!(
-        open_ports([cluster.service("dns").spec()]),
+        open_ports([(cluster.service("dns").spec(), false)]),
         [OpenPort::tcp(53), OpenPort { port: 53, udp: true }].into()
     );
 }

@@ -30,7 +30,10 @@ use disco_model::{
         task::TaskNumber,
     },
 };
-use disco_os::{own_address::nearest_own, syscall};
+use disco_os::{
+    own_address::{GATEWAY, is_own, nearest_own},
+    syscall,
+};
 use futures_lite::FutureExt;
 use rustix::{
     io::Errno,
@@ -278,8 +281,13 @@ pub(in crate::links) async fn connect(
 ///
 /// A node may connect on behalf of a service only if it runs a task of that service, and the
 /// service may call the target. So a compromised node can reach only what its own tasks may reach,
-/// and the public ports.
+/// and, unless it is a device, the public ports.
 fn may_connect(table: &LinkTable, node: NodeId, request: &OpenRequest) -> bool {
+    // Tasks believe what an ingress says about its visitors, so a service must not pose as one.
+    if request.is_from_ingress && !request.calling_service.is_empty() {
+        return false;
+    }
+
     // Services with an address in the cluster's container network have their rules in `network`.
     if let Some(network) = &table.network
         && network.allows(&request.calling_service, &request.target)
@@ -298,9 +306,10 @@ fn may_connect(table: &LinkTable, node: NodeId, request: &OpenRequest) -> bool {
     let Some(caller) = listed else { return false };
     let is_outside_client = caller.service.is_empty();
     if is_outside_client {
-        // Any node may pass on a client from outside the cluster, but only to a public port.
+        // Any server may pass on a client from outside the cluster, but only to a public port.
         let target = table.targets.get(&request.target);
-        target.is_some_and(|target| target.public_ports.contains(&request.port))
+        table.visitor_nodes.as_ref().is_none_or(|servers| servers.contains(&node))
+            && target.is_some_and(|target| target.public_ports.contains(&request.port))
     } else {
         caller.nodes.contains(&node)
     }
@@ -390,7 +399,9 @@ async fn dial_node_port(host: &str, port: u16) -> io::Result<Async<TcpStream>> {
         // Choose the local address to dial. Normally that is `address` itself. But behind NAT,
         // `address` belongs to the router, whose firewall would drop the connection. `nearest_own`
         // then returns the address of this machine's outgoing interface.
-        let Some(local_ip) = nearest_own(address.ip()) else { continue };
+        // A machine without a network has only the address at which containers reach it.
+        let gateway = || Some(GATEWAY.into()).filter(|gateway| is_own(*gateway));
+        let Some(local_ip) = nearest_own(address.ip()).or_else(gateway) else { continue };
         match with_timeout(CONNECT_TIMEOUT, dial_from_own_address(SocketAddr::new(local_ip, port)))
             .await
         {
@@ -594,5 +605,26 @@ mod tests {
             may(9, "", "page", 80) && !may(9, "", "page", 22) && !may(9, "", "db", 5432),
             "visitors may reach only public ports"
         );
+
+        // Node 2 is a server, and node 5 a device that runs `api`.
+        let table = LinkTable { visitor_nodes: Some(vec![NodeId(1), NodeId(2)]), ..table.clone() };
+        for (node, service, target, is_from_ingress, is_allowed) in [
+            (2, "", "page", true, true),
+            (5, "", "page", true, false),
+            (5, "", "page", false, false),
+            (5, "api", "db", false, true),
+            (5, "api", "db", true, false),
+            (5, "web", "db", false, false),
+        ] {
+            let open = OpenRequest {
+                calling_service: service.into(),
+                target: target.into(),
+                task: TaskNumber(1),
+                port: 80,
+                passes_socket_to_ingress: false,
+                is_from_ingress,
+            };
+            assert_eq!(may_connect(&table, NodeId(node), &open), is_allowed, "{node} {service}");
+        }
     }
 }

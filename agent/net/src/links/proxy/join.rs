@@ -41,6 +41,11 @@ pub(super) async fn new_carrier(
     let relay_node =
         shared.settings().table.relay.clone().filter(|relay| relay.leads_to.contains(&node));
     let Some(relay_node) = relay_node else {
+        // A device has no address. It is reached only over the carriers that it offers.
+        if address.is_empty() {
+            let reason = "the device has not connected to this node";
+            return Err(io::Error::new(ErrorKind::NotConnected, reason));
+        }
         return Carrier::connect(&shared.keys, node, address).await;
     };
 
@@ -101,10 +106,10 @@ pub(in crate::links) async fn serve(
     // would keep this process running after an upgrade, and a broken lane is simply reopened. The
     // empty service names stand for traffic between two other nodes.
     let slot = if for_lane { None } else { Some(shared.connection_slots.take("", "")) };
-    let is_relay_for = |node| shared.settings().table.relayed_nodes.contains(&node);
+    let is_relay = shared.settings().table.relays_between(caller.node, destination);
     let offered = if matches!(slot, Some(Err(_))) {
         Err(io::Error::other("the relay node has reached its connection limit"))
-    } else if is_relay_for(caller.node) && is_relay_for(destination) {
+    } else if is_relay {
         take_offered_carrier(shared, destination).await
     } else {
         Err(io::Error::other("this node is not a relay for these two nodes"))

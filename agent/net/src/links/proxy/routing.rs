@@ -117,6 +117,10 @@ fn reopen_missing_lanes(shared: &Rc<LinksState>) {
     let Some(network) = &setting.table.network else { return };
     for (node, peer) in &network.peers {
         let needs_lane = match lanes_by_node.get(node) {
+            // Another attempt would fail too, until the device offers a carrier or opens a lane.
+            Some(lanes) if peer.is_device() && lanes.failure.is_some() => {
+                shared.receives_offers_from(*node)
+            }
             Some(lanes) => !lanes.is_open(),
             None => peer.is_lost,
         };

@@ -182,7 +182,8 @@ impl AddressOwners {
     pub(in crate::links) fn new(local_node: NodeId, table: &NetworkTable) -> AddressOwners {
         let tasks = table.services.values().flat_map(|service| &service.task_addresses);
         let task_addresses = tasks.map(|task| (task.address, task.node));
-        let peer_addresses = table.peers.iter().map(|(node, peer)| (peer.address, *node));
+        let servers = table.peers.iter().filter(|(_, peer)| !peer.is_device());
+        let peer_addresses = servers.map(|(node, peer)| (peer.address, *node));
         let local_address = (table.node_address, local_node);
         let mut all: Box<[_]> =
             task_addresses.chain(peer_addresses).chain([local_address]).collect();

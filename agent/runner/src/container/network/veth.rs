@@ -22,9 +22,8 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-/// The address of the node's end of each pair. It is the only address that a container reaches
-/// without routing.
-pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 1);
+pub(crate) use disco_os::own_address::{GATEWAY, INTERFACE_PREFIX};
+
 /// The possible /16 prefixes of the containers' addresses. Containers get the first prefix that the
 /// node does not use itself.
 const RANGES: [[u8; 2]; 4] = [[10, 77], [10, 177], [172, 29], [192, 168]];
@@ -46,8 +45,6 @@ pub(super) const PREFIX_6: [u16; 4] = [0xfdd1, 0x5c0d, 0x15c0, 1];
 /// How they begin if they serve only for the connections that a container makes.
 pub(in crate::container) const OUTGOING_PREFIX_6: [u16; 4] = [0xfdd1, 0x5c0d, 0x15c0, 2];
 const TRIES: u16 = 256;
-/// How the names of the node's ends begin.
-pub(super) const INTERFACE_PREFIX: &str = "disco";
 
 /// A routing table.
 const DNS_ROUTING_TABLE: u8 = 53;

@@ -3,6 +3,8 @@
 //! Any node of the cluster may send reports and renew its certificate. Only managers may send Raft
 //! messages, snapshots, membership changes and forwarded requests, except that any node may forward
 //! the requests of its own tasks.
+//!
+//! A device may call only the methods that use `Authorizer::node_or_device`.
 
 use crate::drivers::api::{
     Api,
@@ -450,7 +452,7 @@ impl Peer for PeerService {
     ) -> Result<Response<v1::ForwardReply>, Status> {
         let principal = from_proto::principal(&request.get_ref().principal);
         // Whether the request is on behalf of a task that runs on the calling node.
-        let is_own_task = matches!(principal, Ok(Principal::Task(node, _)) if self.0.authorizer.node(&request).ok() == Some(node));
+        let is_own_task = matches!(principal, Ok(Principal::Task(node, _)) if self.0.authorizer.node_or_device(&request).ok() == Some(node));
         if !is_own_task {
             // Mark a refusal as concerning the forwarding node, and not its client.
             self.0

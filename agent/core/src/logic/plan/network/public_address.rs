@@ -57,7 +57,7 @@ fn suitable_machines(input: &PlanInput) -> Vec<String> {
         let order = (node.id != input.me, !input.observed.has_heard(node.id), machine.ordinal);
         Some((rank, order, machine.id.clone()?))
     };
-    let mut candidates: Vec<_> = state.nodes.values().filter_map(ranked).collect();
+    let mut candidates: Vec<_> = state.servers().filter_map(ranked).collect();
     candidates.sort_unstable();
     let Some(&(best_rank, ..)) = candidates.first() else { return Vec::new() };
     candidates.retain(|(rank, ..)| *rank == best_rank);

@@ -66,7 +66,8 @@ impl Replica {
 /// on any other node this does nothing.
 ///
 /// A hidden node itself opens connections to the nodes that may call its tasks. Two hidden nodes
-/// cannot connect to each other, so the leader relays between them.
+/// cannot connect to each other, so the leader relays between them. Every device counts as hidden,
+/// but nobody relays between two devices.
 pub(in crate::logic::replica) fn add_hidden_nodes(
     node: NodeId,
     links: &mut LinkTable,
@@ -75,29 +76,45 @@ pub(in crate::logic::replica) fn add_hidden_nodes(
     leading: Option<&LeaderState>,
 ) {
     let Some(leading) = leading else { return };
-    let hidden: BTreeSet<NodeId> =
-        state.nodes.values().filter(|node| leading.cannot_call(node)).map(|node| node.id).collect();
+    let hidden_servers = state.indexed_servers().filter(|node| leading.cannot_call(node));
+    let hidden: BTreeSet<NodeId> = hidden_servers.map(|node| node.id).collect();
     let leader = config.node;
     let address = &config.address;
-    if hidden.contains(&node) {
+    let is_device = state.is_device(node);
+    if is_device || hidden.contains(&node) {
+        let devices = if is_device { BTreeSet::new() } else { devices_in(links, state) };
         links.calls = state.nodes_calling(node, links);
-        if links.calls.keys().any(|caller| hidden.contains(caller)) {
+        if !devices.is_empty() || links.calls.keys().any(|caller| hidden.contains(caller)) {
             links.calls.insert(leader, address.clone());
         }
-        let leads_to: Vec<NodeId> = hidden.into_iter().filter(|peer| *peer != node).collect();
+        // Vain attempts to connect would cost a device traffic.
+        links.calls.retain(|caller, _| !(is_device && hidden.contains(caller)));
+        let leads_to = Vec::from_iter(hidden.into_iter().chain(devices).filter(|it| *it != node));
         links.relay = (!leads_to.is_empty()).then(|| RelayNode {
             node: leader,
             address: address.clone(),
             leads_to,
         });
-    } else if node == leader && hidden.len() > 1 {
+    } else if node == leader && !hidden.is_empty() {
+        links.relayed_devices = state.devices().map(|device| device.id).collect();
         let is_called_by_hidden = |node: &NodeId| {
             let callers = state.nodes_calling(*node, &state.link_table_for(*node));
             callers.keys().any(|caller| hidden.contains(caller))
         };
-        // The leader needs a relay process only if one hidden node has a link to another.
-        if hidden.iter().any(is_called_by_hidden) {
+        // Without devices, the leader needs a relay process only if one hidden node has a link to
+        // another.
+        if !links.relayed_devices.is_empty()
+            || (hidden.len() > 1 && hidden.iter().any(is_called_by_hidden))
+        {
             links.relayed_nodes = hidden.into_iter().collect();
         }
     }
+}
+
+/// Returns the devices whose tasks call or are called according to a server's table.
+fn devices_in(links: &LinkTable, state: &State) -> BTreeSet<NodeId> {
+    let peers = links.network.iter().flat_map(|network| network.peers.keys());
+    let callers = links.callers.iter().flat_map(|caller| &caller.nodes);
+    let called = links.targets.values().flat_map(|target| &target.endpoints).map(|it| &it.node);
+    peers.chain(callers).chain(called).copied().filter(|node| state.is_device(*node)).collect()
 }

@@ -5,7 +5,7 @@
 use crate::logic::{kinds, replica::Replica};
 use disco_model::{
     base::ids::NodeId,
-    cluster::node::NodeState,
+    cluster::node::{NodeRecord, NodeState},
     command::Command,
     network::{
         ingress::{FailingSite, VisitorProblem},
@@ -158,9 +158,16 @@ impl Replica {
                 let address = port.at.clone()?;
                 let port = port.public?.into();
                 let missing_address = NetworkLimit::NoAddress { at: address.clone() };
-                let no_node_has_it = self
-                    .network_limits()
-                    .map(|(_, limits)| limits.contains(&missing_address))
+                // A device looks only for the addresses of the services around it.
+                let record = self.state.services.get(service)?;
+                let is_asked = |node: &NodeRecord| {
+                    !node.is_device() || self.state.admits(node, service, record.spec())
+                };
+                let present = self.state.nodes.values().filter(|it| it.state != NodeState::Lost);
+                let no_node_has_it = present
+                    .zip(self.network_limits())
+                    .filter(|(node, _)| is_asked(node))
+                    .map(|(_, (_, limits))| limits.contains(&missing_address))
                     .min()?;
                 no_node_has_it.then(|| Problem::PortAddressMissing {
                     service: service.clone(),

@@ -125,7 +125,9 @@ impl Replica {
         // `links` is this node's routing table for service traffic. Its `targets` are the services
         // to whose tasks this node forwards connections.
         if let Some(links) = self.tasks.links() {
-            for task in links.targets.values().flat_map(|target| &target.endpoints) {
+            let tasks = links.targets.values().flat_map(|target| &target.endpoints);
+            // Nobody connects to a device.
+            for task in tasks.filter(|task| !task.address.is_empty()) {
                 peers.entry(task.node).or_insert_with(|| task.address.clone());
             }
 

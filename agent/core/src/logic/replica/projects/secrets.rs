@@ -80,14 +80,16 @@ impl Replica {
     /// Builds the orders for a node (its tasks and everything that they need) from this manager's
     /// copy of the state.
     pub(in crate::logic::replica) fn orders_for(&self, node: NodeId) -> NodeOrders {
-        let mut ingress = self
-            .state
-            .ingress_table_for(node, |key| decrypt_secret_by_name(key, &self.state, &self.config));
-        add_certificates(&mut ingress, &self.state, &self.config);
         let mut links = Box::new(self.state.link_table_for(node));
         add_hidden_nodes(node, &mut links, &self.state, &self.config, self.leading.as_ref());
-        ingress.leaving_tasks.clone_from(&links.leaving_tasks);
-        NodeOrders { links, ingress: Box::new(ingress), ..self.orders_without_tables(node) }
+        let mut orders = NodeOrders { links, ..self.orders_without_tables(node) };
+        if !self.state.is_device(node) {
+            let decrypt = |key: &SecretName| decrypt_secret_by_name(key, &self.state, &self.config);
+            *orders.ingress = self.state.ingress_table_for(node, decrypt);
+            add_certificates(&mut orders.ingress, &self.state, &self.config);
+            orders.ingress.leaving_tasks.clone_from(&orders.links.leaving_tasks);
+        }
+        orders
     }
 
     pub(in crate::logic::replica) fn handle_task_secrets(

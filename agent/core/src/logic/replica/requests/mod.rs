@@ -233,7 +233,10 @@ impl Replica {
                 .and_then(|task| self.state.spec_of(task))
                 .is_some_and(|spec| spec.mounts_docker_socket())
             {
-                true => self.handle_read(ticket, true, Query::Containers),
+                true => {
+                    let view = self.containers_view(self.state.is_device(node).then_some(node));
+                    self.outbox.reply(ticket, Answer::Read { index: self.applied.index(), view })
+                }
                 false => self.outbox.refuse(
                     ticket,
                     "denied",

@@ -3,6 +3,7 @@
 
 mod absence;
 mod names;
+mod network;
 mod placement;
 pub(super) mod problems;
 mod volumes;

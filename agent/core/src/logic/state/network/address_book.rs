@@ -1,14 +1,16 @@
 //! Allocates the IPv4 addresses of the cluster's overlay network, a /16 range.
 //!
-//! Each node gets one address. Each service gets one or more blocks of consecutive addresses, from
+//! Each server gets one address. Each service gets one or more blocks of consecutive addresses, from
 //! which its tasks (replicas) get theirs. Addresses and blocks are stored as offsets into the
 //! range, so they stay valid if the range changes.
 
+use crate::logic::state::TaskTable;
 use disco_model::{
     base::{
         ids::{NodeId, TaskNumber},
         limits::FORMER_ADDRESSES_MAX,
     },
+    cluster::node::NodeRecord,
     network::table::{BLOCK_MASK, BLOCKS, Ipv4Address},
     services::service::service_of_one_off,
 };
@@ -21,6 +23,9 @@ use std::{
 const BLOCK_SIZE: u16 = !BLOCK_MASK as u16 + 1;
 /// The part of a block that is for tasks.
 const FOR_TASKS: Range<u16> = 2..BLOCK_SIZE - 1;
+/// The address that each device has in its own table. No other node accepts packets from it, so a
+/// device cannot pose as a node that forwards visitors.
+const DEVICE_OFFSET: u16 = 0;
 /// The maximum number of quarantined addresses. A removed node never confirms that its tasks have
 /// stopped, so the oldest entry must be dropped eventually. No node accepts its packets anyway.
 const QUARANTINED_MAX: usize = 1024;
@@ -94,6 +99,44 @@ impl AddressBook {
         self.nodes.get(&node).map(|offset| self.address_at(*offset))
     }
 
+    /// The nodes that have an address.
+    pub(in crate::logic::state) fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.nodes.keys().copied()
+    }
+
+    /// Returns the part of the book that `device` may know: the servers, the first block of each of
+    /// the `services`, and the blocks of the `tasks`. Further blocks come and go with other devices.
+    pub(in crate::logic::state) fn part_for<'a>(
+        &self,
+        device: NodeId,
+        services: impl Iterator<Item = &'a String>,
+        tasks: &'a TaskTable,
+    ) -> AddressBook {
+        let mut part =
+            AddressBook { range: self.range, nodes: self.nodes.clone(), ..AddressBook::default() };
+        part.nodes.insert(device, DEVICE_OFFSET);
+
+        // A removed service may still have tasks.
+        for name in services.chain(tasks.values().map(|task| &task.service)) {
+            let first = self.services.get(name).and_then(|holding| holding.blocks.first());
+            if let Some(&first) = first {
+                let holding = ServiceAddresses { blocks: vec![first], vacated: Vec::new() };
+                part.services.insert(name.clone(), holding);
+            }
+        }
+        for task in tasks.values().filter(|task| !task.last_report.state.ended()) {
+            let ordinal = self.ordinals.get(&task.number);
+            part.ordinals.extend(ordinal.map(|ordinal| (task.number, *ordinal)));
+            if let Some(block) = task.address.map(|address| block_of(offset_of(address)))
+                && let Some(holding) = part.services.get_mut(&task.service)
+                && !holding.blocks.contains(&block)
+            {
+                holding.blocks.push(block);
+            }
+        }
+        part
+    }
+
     pub fn blocks_of(&self, service: &str) -> impl Iterator<Item = Ipv4Address> {
         self.services
             .get(service)
@@ -107,12 +150,12 @@ impl AddressBook {
         self.services.keys().map(String::as_str)
     }
 
-    /// Assigns addresses to new nodes, and frees those of removed nodes. Addresses are assigned
+    /// Assigns addresses to new servers, and frees those of removed ones. Addresses are assigned
     /// round-robin, so that a freed address is reused as late as possible.
-    pub(super) fn set_nodes<T>(&mut self, nodes: &BTreeMap<NodeId, T>) {
-        self.nodes.retain(|node, _| nodes.contains_key(node));
-        for node in nodes.keys() {
-            if self.nodes.contains_key(node) {
+    pub(super) fn set_nodes(&mut self, nodes: &BTreeMap<NodeId, NodeRecord>) {
+        self.nodes.retain(|node, _| nodes.get(node).is_some_and(|node| !node.is_device()));
+        for (node, record) in nodes {
+            if record.is_device() || self.nodes.contains_key(node) {
                 continue;
             }
             // Nodes use the offsets below the first service block.

@@ -11,6 +11,7 @@ use crate::logic::{
 };
 use disco_model::{
     base::{address_range::AddressRange, ids::NodeId},
+    cluster::node::NodeRecord,
     network::{
         dns::DnsProvider,
         ingress::{INGRESS_LABEL, IngressRoute, IngressTable, VisitorProblem},
@@ -130,19 +131,14 @@ impl<'a> NameClaims<'a> {
 
 impl State {
     /// Whether the node runs the ingress, which serves the public names of the cluster's services.
-    /// If any node has the ingress label, only the labelled nodes do. A volunteer's node never
-    /// does.
+    /// If any server has the ingress label, only the labelled servers do. A device or a volunteer's
+    /// node never does.
     pub(crate) fn serves_public_names(&self, node: NodeId) -> bool {
-        let is_labelled = |node: &NodeId| {
-            self.nodes.get(node).is_some_and(|node| node.labels.contains_key(INGRESS_LABEL))
-        };
-
+        let is_labelled = |node: &NodeRecord| node.labels.contains_key(INGRESS_LABEL);
         // An ingress gets the keys of the certificates, and sees what visitors send.
-        let is_trusted = self
-            .nodes
-            .get(&node)
-            .is_some_and(|node| !disco_model::machines::node_image::is_volunteer(node));
-        is_trusted && (is_labelled(&node) || !self.nodes.keys().any(is_labelled))
+        self.nodes.get(&node).is_some_and(|node| {
+            node.is_trusted() && (is_labelled(node) || !self.servers().any(is_labelled))
+        })
     }
 
     /// Builds the table with which a node's ingress serves HTTP requests: one route for each public

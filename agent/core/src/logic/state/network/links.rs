@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 type Callers<'a> = BTreeMap<(&'a str, &'a str), BTreeSet<NodeId>>;
 
 /// The name of the calling service that stands for visitors from outside the cluster, whose
-/// connections any node may forward.
+/// connections any server may forward.
 const VISITORS: &str = "";
 
 /// The services that run on one node.
@@ -42,7 +42,7 @@ impl LocalServices<'_> {
     }
 }
 
-/// Lets any node forward visitors, the clients from outside the cluster, to `service`. Unlike other
+/// Lets any server forward visitors, the clients from outside the cluster, to `service`. Unlike other
 /// callers, `VISITORS` needs no list of the nodes from which calls may come.
 fn admit_visitors<'a>(callers: &mut Callers<'a>, service: &'a str) {
     callers.entry((VISITORS, service)).or_default();
@@ -54,6 +54,14 @@ impl State {
     /// ports that it opens for tasks on other nodes, and the current endpoints of all services
     /// involved.
     pub fn link_table_for(&self, node: NodeId) -> LinkTable {
+        match self.nodes.get(&node).filter(|node| node.is_device()) {
+            Some(device) => self.link_table_of_device(device),
+            None => self.build_link_table(node),
+        }
+    }
+
+    /// Builds the link table of `node` from everything in this state.
+    pub(in crate::logic::state) fn build_link_table(&self, node: NodeId) -> LinkTable {
         let mut table = LinkTable::default();
         let local = self.services_running_on(node);
         // The ports of the services that the ingress asks to authenticate requests.
@@ -70,6 +78,9 @@ impl State {
         self.add_task_links(node, &local, &mut table, &mut callers);
         // Let clients from outside the cluster reach the public services.
         self.add_visitor_access(node, &local, &auth_ports, &mut table, &mut callers);
+        if callers.keys().any(|(caller, _)| *caller == VISITORS) && self.allows(kinds::DEVICES) {
+            table.visitor_nodes = Some(self.servers().map(|server| server.id).collect());
+        }
         for ((calling_service, called_service), caller_nodes) in callers {
             table.callers.push(AllowedCaller {
                 service: calling_service.to_owned(),
@@ -78,7 +89,9 @@ impl State {
             });
         }
 
-        self.add_forwarded_ports(node, &local, &mut table);
+        if !self.is_device(node) {
+            self.add_forwarded_ports(node, &local, &mut table);
+        }
         self.add_ipv6_and_firewall_ports(node, &mut table);
         // The IP addresses to which services bind published ports, like `127.0.0.1` in
         // `127.0.0.1:80:80`.
@@ -224,7 +237,9 @@ impl State {
             // here. For a task, only TCP ports count, because the proxy carries no UDP.
             let is_public_container = self.is_docker_container_on(spec, node)
                 && (is_called_by_ingress || spec.has_public_port());
-            let has_public_tcp_port = || self.public_ports(spec).any(|port| !port.udp);
+            // No node forwards the ports that a device publishes.
+            let has_public_tcp_port =
+                || !self.is_device(node) && self.public_ports(spec).any(|port| !port.udp);
             let has_public_task = local.with_tasks.contains(name.as_str())
                 && (is_called_by_ingress || has_public_tcp_port());
             if is_public_container || has_public_task {
@@ -249,7 +264,9 @@ impl State {
         }
 
         for (name, service) in &self.services {
-            if local.with_tasks.contains(name.as_str()) {
+            let is_on_devices =
+                || service.spec().has_public_port() && self.is_device_service(name, service.spec());
+            if local.with_tasks.contains(name.as_str()) || is_on_devices() {
                 continue;
             }
             // Nor can it open a port that another program holds. A conflict on IPv6 alone does not
@@ -346,8 +363,8 @@ impl State {
         declared.chain(removed.map(|task| task.service.as_str())).collect()
     }
 
-    /// The ids and addresses of the nodes that may connect to this node's tasks, or send packets to
-    /// it. `table` is this node's link table.
+    /// The ids and addresses of the servers that may connect to this node's tasks, or send packets
+    /// to it. `table` is this node's link table.
     pub fn nodes_calling(&self, node: NodeId, table: &LinkTable) -> BTreeMap<NodeId, String> {
         // `table.callers` lists who may call this node's services, and from which nodes. An entry
         // with an empty service name admits clients from outside the cluster, which any node may
@@ -363,7 +380,7 @@ impl State {
         let is_peer = |candidate: &NodeId| {
             table.network.iter().any(|network| network.peers.contains_key(candidate))
         };
-        let calling = self.nodes.values().filter(|candidate| {
+        let calling = self.indexed_servers().filter(|candidate| {
             candidate.id != node && (is_peer(&candidate.id) || may_call(&candidate.id))
         });
         calling.map(|candidate| (candidate.id, candidate.address.clone())).collect()
@@ -512,7 +529,7 @@ impl State {
     fn endpoint(&self, task: &TaskRecord) -> Option<TaskEndpoint> {
         // Only check that the task's spec still exists.
         self.spec_of(task)?;
-        let node_address = self.nodes.get(&task.node)?.address.clone();
+        let node_address = self.address_to_dial(task.node)?;
         // The overlay address is usable only if the kernel routes packets to it.
         let overlay_address = if task.is_routed() { self.current_task_address(task) } else { None };
 

@@ -1,7 +1,7 @@
 //! Public ports: the ports that a service publishes on the nodes, like `docker run -p`.
 //!
-//! Every node opens such a port and forwards it to the service's tasks (replicas), so only one
-//! service may have it. If another program already holds the port, the node reports a conflict.
+//! Every server opens such a port and forwards it to the service's tasks (replicas), so only one
+//! service may have it. A device's port opens only on that device. If another program already holds the port, the node reports a conflict.
 //!
 //! `allows(kinds::PORTS)` is true once the whole cluster runs a release that detects such
 //! conflicts, and that opens public ports for IPv6 too.
@@ -18,7 +18,6 @@ use crate::logic::{
 use disco_model::{
     base::{address_range::is_private_caller, ids::NodeId, limits::EVENT_TEXT_BYTES_MAX},
     cluster::node::{NodeRecord, NodeState, PORT as DAEMON_PORT},
-    machines::node_image::is_volunteer,
     network::{
         link::{LinkTable, PortInUse, PublishedPort},
         open_port::OpenPort,
@@ -70,8 +69,15 @@ impl State {
 
         let mut users_by_number: BTreeMap<u16, Vec<(&str, &PortSpec)>> = BTreeMap::new();
         for (name, spec) in &all_services {
+            // A device opens only the ports of its own tasks, and has no ingress. The scheduler
+            // keeps tasks with the same port on different devices.
+            let is_on_devices = spec.has_public_port() && self.is_device_service(name, spec);
             for port in &spec.ports {
                 let Some(number) = port.public else { continue };
+                if is_on_devices {
+                    self.check_port_not_reserved(project, name, port, None)?;
+                    continue;
+                }
                 let users = users_by_number.entry(number).or_default();
                 self.check_port_not_reserved(project, name, port, http_service)?;
                 self.check_port_not_taken(project, name, port, users)?;
@@ -169,12 +175,11 @@ impl State {
     }
 
     /// Whether this port conflicts with the ingress, which serves public names on the TCP ports 80
-    /// and 443. A port in host mode does not if some node serves no public names, because its task
+    /// and 443. A port in host mode does not if some server serves no public names, because its task
     /// can run there. In a local cluster no port does, because the ingress can use other ports.
     fn conflicts_with_ingress(&self, port: &PortSpec) -> bool {
-        let can_avoid = || {
-            port.is_host_mode() && self.nodes.keys().any(|node| !self.serves_public_names(*node))
-        };
+        let can_avoid =
+            || port.is_host_mode() && self.servers().any(|node| !self.serves_public_names(node.id));
         !port.udp
             && port.public.is_some_and(|number| INGRESS_PORTS.contains(&number))
             && self.has_non_loopback_nodes()
@@ -315,7 +320,8 @@ impl State {
         // A port in host mode is opened only on the nodes that run a task of the service.
         let has_task =
             self.tasks_of(&service.name).any(|task| task.should_run && task.node == node);
-        if declared.is_host_mode() && !has_task {
+        let is_local = declared.is_host_mode() || self.is_device(node);
+        if !has_task && (is_local || self.is_device_service(&service.name, service.spec())) {
             return None;
         }
 
@@ -456,13 +462,13 @@ impl State {
     }
 
     /// Lists in `table` the other nodes that may call the ports which `node` closes to the public.
-    /// Nodes that volunteers contribute are not trusted, and callers with a private address are
+    /// Devices and volunteers' nodes are not trusted, and callers with a private address are
     /// admitted anyway.
     fn admit_nodes_to_closed_ports(&self, node: NodeId, table: &mut LinkTable) {
         table.node_hosts = self
             .nodes
             .values()
-            .filter(|peer| peer.id != node && !is_volunteer(peer))
+            .filter(|peer| peer.id != node && peer.is_trusted())
             .filter(|peer| !ip_of(peer).is_some_and(is_private_caller))
             .map(|peer| host_of(peer).to_owned())
             .collect();

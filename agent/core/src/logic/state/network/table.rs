@@ -125,25 +125,31 @@ impl State {
         local_services: &BTreeSet<&str>,
         members: &BTreeMap<String, NetworkService>,
     ) -> impl Iterator<Item = (NodeId, NetworkPeer)> {
-        // Any node may forward traffic from outside the cluster, so a local service with a public
-        // port makes all nodes peers.
-        let has_public_service = local_services
-            .iter()
-            .filter_map(|name| members.get(*name))
-            .any(|member| !member.public_ports.is_empty());
+        // Any server may forward traffic from outside the cluster, so a local service with a public
+        // port makes all servers peers. To a device, only an ingress forwards such traffic.
+        let is_public = |name: &&str| {
+            if self.is_device(node) {
+                self.services.get(*name).is_some_and(|service| service.spec().public.is_some())
+                    || self.auth_ports().contains_key(name)
+            } else {
+                members.get(*name).is_some_and(|member| !member.public_ports.is_empty())
+            }
+        };
+        let has_public_service = local_services.iter().any(is_public);
         let nodes_with_tasks: BTreeSet<NodeId> = members
             .values()
             .flat_map(|member| &member.task_addresses)
             .map(|task_address| task_address.node)
             .collect();
         self.nodes.values().filter_map(move |peer| {
-            let is_needed = has_public_service || nodes_with_tasks.contains(&peer.id);
+            let is_needed =
+                (has_public_service && !peer.is_device()) || nodes_with_tasks.contains(&peer.id);
             if peer.id == node || !is_needed {
                 return None;
             }
             let entry = NetworkPeer {
-                address: book.of_node(peer.id)?,
-                at: peer.address.clone(),
+                address: if peer.is_device() { Ipv4Address(0) } else { book.of_node(peer.id)? },
+                at: self.address_to_dial(peer.id)?,
                 is_lost: peer.state == NodeState::Lost,
             };
             Some((peer.id, entry))

@@ -3,6 +3,7 @@
 
 use crate::logic::state::State;
 use disco_model::{
+    base::ids::NodeId,
     network::{network_options::NetworkMode, service_network::host_name},
     projects::{
         permissions::Permission,
@@ -40,8 +41,11 @@ fn with_values(description: String, value_of: &dyn Fn(&str) -> Option<SecretValu
 impl State {
     /// Describes each container task for Disco's emulation of the Docker API, through which
     /// programs like Traefik discover containers. `decrypt` returns the value of a secret.
+    ///
+    /// If a `device` asks, it gets only its own tasks.
     pub(crate) fn containers(
         &self,
+        device: Option<NodeId>,
         decrypt: &dyn Fn(&SecretName) -> Option<SecretValue>,
     ) -> Vec<ContainerView> {
         // Collect the services' descriptions, which each project's deployed version stores as JSON.
@@ -56,7 +60,8 @@ impl State {
                 descriptions.insert(project.full_name(&name), with_values(json, &value_of));
             }
         }
-        self.tasks.values().filter_map(|task| self.container_view(task, &descriptions)).collect()
+        let tasks = self.tasks.values().filter(|task| device.is_none_or(|it| task.node == it));
+        tasks.filter_map(|task| self.container_view(task, &descriptions)).collect()
     }
 
     /// Whether the project's containers may have labels in the Docker API. Labels steer a proxy for

@@ -91,7 +91,7 @@ impl State {
         let is_declared =
             |number: u16| spec.ports.iter().any(|port| port.port == number && !port.udp);
         let mut served = BTreeSet::new();
-        for old_task in self.tasks_of(&task.service) {
+        for old_task in self.tasks_with_same_callers(task) {
             if old_task.version >= task.version || !self.takes_connections(old_task) {
                 continue;
             }
@@ -231,8 +231,12 @@ impl State {
         }
         let service = self.services.get(&task.service)?;
         let is_called_by_ingress = is_auth || service.spec().public.is_some();
-        let has_replacement =
-            self.tasks_of(&task.service).any(|other| self.takes_connections(other));
+        let takes_connections = |other: &TaskRecord| self.takes_connections(other);
+        let has_replacement = if is_called_by_ingress {
+            self.tasks_of(&task.service).any(takes_connections)
+        } else {
+            self.tasks_with_same_callers(task).any(takes_connections)
+        };
         if has_replacement {
             let has_callers = is_called_by_ingress || self.has_direct_callers(service, task);
             return has_callers.then_some(Drain::Long);
@@ -242,6 +246,20 @@ impl State {
         // and a replacement must be on its way.
         (is_called_by_ingress && task.started && self.is_being_replaced(service))
             .then_some(Drain::Short)
+    }
+
+    /// Returns the tasks of the service that can serve the callers of `task`. The calls on a device
+    /// stay there, so only that device's tasks can.
+    fn tasks_with_same_callers<'a>(
+        &'a self,
+        task: &'a TaskRecord,
+    ) -> impl Iterator<Item = &'a TaskRecord> {
+        let (on_device, anywhere) = if self.is_device(task.node) {
+            (Some(self.tasks.on(task.node).filter(|other| other.service == task.service)), None)
+        } else {
+            (None, Some(self.tasks_of(&task.service)))
+        };
+        on_device.into_iter().flatten().chain(anywhere.into_iter().flatten())
     }
 
     /// Returns the value of `LinkTable::leaving_tasks` for `node`.
@@ -255,6 +273,10 @@ impl State {
     /// Whether `node` can send requests to a leaving task: through its ingress, or from another task
     /// of the same service. A lost node counts too, because its ingress may still run.
     pub(crate) fn may_call_task(&self, node: NodeId, task: &TaskRecord) -> bool {
+        // A device calls a service of its own only on itself.
+        if self.is_device(node) {
+            return node == task.node;
+        }
         self.serves_public_names(node) || self.tasks_of(&task.service).any(|it| it.node == node)
     }
 

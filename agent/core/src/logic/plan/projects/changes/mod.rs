@@ -6,6 +6,7 @@
 
 mod options;
 mod placement;
+mod reach;
 mod storage;
 
 use self::{
@@ -328,6 +329,7 @@ impl ServiceComparison<'_> {
         let mut notes = exposure::gained_access_notes(project, old_spec, spec, self.files);
         notes.extend(placement::device_note(state, name, spec).map(Note::from));
         notes.extend(self.missing_secret_note(spec).map(Note::from));
+        notes.extend(reach::reach_note(state, project, self.declaration, name).map(Note::from));
         notes.extend(earlier_data_note(state, project, new_volumes).map(Note::from));
         notes.extend(self.data_notes.empty_volumes(name, new_volumes));
         let (notes_about_data, _lost_paths) = self.data_notes.notes(name);

@@ -494,11 +494,10 @@ impl Replica {
         let disks = required_disks(&declared, state);
 
         // Only an administrator may see the open ports of other projects.
-        let other_projects_specs = state
-            .services
-            .iter()
-            .filter(|(name, _)| question.is_admin && !project.owns(name))
-            .map(|(_, service)| service.spec());
+        let other_projects_specs =
+            state.services.iter().filter(|(name, _)| question.is_admin && !project.owns(name)).map(
+                |(name, service)| (service.spec(), state.is_device_service(name, service.spec())),
+            );
 
         let mut rollback_warnings = Vec::new();
         let mut shared = Vec::new();
@@ -543,6 +542,11 @@ impl Replica {
 
         let node_range = state.with_settings(&declared.settings).ok().and_then(|new| new.nodes);
 
+        let project_specs = declared
+            .services
+            .iter()
+            .map(|(name, spec)| (spec, state.is_device_service(name, spec)));
+
         Ok(ApplyPlan {
             written_folders: affected
                 .flat_map(|(name, spec)| WrittenFolder::all_for_service(name, spec))
@@ -574,8 +578,8 @@ impl Replica {
             unchecked_images: report.unchecked_images,
             reused_volumes: plan::reused_volumes(state, &declared),
             local_files,
-            open_ports: open_ports(other_projects_specs.chain(declared.services.values())),
-            project_ports: open_ports(declared.services.values()),
+            open_ports: open_ports(other_projects_specs.chain(project_specs.clone())),
+            project_ports: open_ports(project_specs),
             nodes_max: node_range.map(|range| range.max),
             disks,
             images: state
