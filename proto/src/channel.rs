@@ -35,7 +35,10 @@ use crate::{
     is_between_nodes, is_streaming, is_transfer,
     tls::{SERVER_NAME, Session, session_of},
     transfer,
-    v1::{disco_client::DiscoClient, join_client::JoinClient, peer_client::PeerClient},
+    v1::{
+        device_upgrade_client::DeviceUpgradeClient, disco_client::DiscoClient,
+        join_client::JoinClient, peer_client::PeerClient,
+    },
 };
 use disco_os::socket_path::SocketPath;
 
@@ -217,6 +220,12 @@ impl Channel {
         PeerClient::new(self.clone())
             .max_decoding_message_size(bytes)
             .max_encoding_message_size(bytes)
+    }
+
+    /// Returns a client for the service through which devices get their program.
+    pub fn device_upgrade_client(&self) -> DeviceUpgradeClient<Channel> {
+        DeviceUpgradeClient::new(self.clone())
+            .max_decoding_message_size(self.shared.limits.message_bytes_max)
     }
 
     /// Returns the value that identifies this TLS connection, and connects first if necessary. A

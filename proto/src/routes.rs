@@ -18,7 +18,7 @@ use tower_service::Service;
 use crate::{
     health::health_server,
     limits::ServerLimits,
-    v1::{disco_server, join_server, peer_server},
+    v1::{device_upgrade_server, disco_server, join_server, peer_server},
 };
 
 /// The largest join request: a certificate request of about 300 bytes, names, and up to 16 labels.
@@ -100,6 +100,16 @@ impl Routes {
             server.clone().max_decoding_message_size(bytes),
             Some(server.max_decoding_message_size(LARGE_MESSAGE_BYTES_MAX)),
         )
+    }
+
+    /// Adds the service through which devices get their program.
+    #[must_use]
+    pub fn device_upgrade<T: device_upgrade_server::DeviceUpgrade>(
+        self,
+        service: Arc<T>,
+    ) -> Routes {
+        let server = device_upgrade_server::DeviceUpgradeServer::from_arc(service);
+        self.add(server.max_decoding_message_size(JOIN_BYTES_MAX), None)
     }
 
     /// Adds `grpc.health.v1`.

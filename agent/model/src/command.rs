@@ -343,6 +343,25 @@ pub enum Command {
         #[n(1)]
         why: EndReason,
     },
+    /// `disco upgrade` records the programs that devices must run (kind 14).
+    #[n(340)]
+    DeviceRelease {
+        #[n(0)]
+        programs: super::cluster::device_release::Programs,
+        #[n(1)]
+        within_s: u32,
+        /// Set by `--back`. Architectures that `programs` lacks get their previous programs.
+        #[n(2)]
+        returns: bool,
+    },
+    /// Records the program that a device has reported (kind 14).
+    #[n(341)]
+    DeviceProgram {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        program: Box<super::cluster::device_release::DeviceProgram>,
+    },
     // ---- the cluster's time (kind 6)
     /// Sets the cluster's time back to this earlier time, on which most voters' clocks agree.
     #[n(60)]
@@ -656,6 +675,8 @@ impl Command {
                 CommandTopic::ServiceOperation(owner(name))
             }
             Scale(_) => CommandTopic::NodeCount,
+            DeviceRelease { .. } => CommandTopic::Cluster,
+            DeviceProgram { .. } => CommandTopic::Leader,
             ScaleToReplace { .. } => CommandTopic::Cluster,
             BuildStart(_) | PathAbandon { .. } | NodeSet { .. } => CommandTopic::Cluster,
             NodeArchitecture { .. }
@@ -749,6 +770,7 @@ impl Command {
             | NodePortInUse { .. }
             | Load(_) => false,
             Project { change, .. } => change.adds(),
+            DeviceRelease { .. } | DeviceProgram { .. } => false,
             Batch(commands) => commands.iter().any(Command::adds),
             // A piece is a part of a large command, which the leader has checked as a whole.
             Piece { .. } => false,
@@ -822,6 +844,7 @@ impl Command {
             Configure(change) => change.kind(),
             NodeSet { .. } => 14,
             NodeBoot { .. } => 13,
+            DeviceRelease { .. } | DeviceProgram { .. } => 14,
             NodeShutdown { .. } | ServiceRerun(_) => 12,
             NodeHostname { .. } | NodePaths { .. } | FolderSizes { .. } | PathAbandon { .. } => 11,
             NodeOffer { offer, .. } if offer.mirrors.is_some() => 9,

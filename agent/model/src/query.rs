@@ -8,6 +8,7 @@ use super::{
     cluster::{
         admin::Admins,
         authority::{NextCaKeys, RotationStage, TrustedCas},
+        device_release,
         node::{NodeRecord, Role, TaskUsers},
         token::{PresentedToken, TokenLabels, TokenRecord},
     },
@@ -145,6 +146,11 @@ pub enum Request {
     DeviceArchitectures,
     /// The stacks that were moved here from this node's Docker. Only the daemon itself may ask.
     MovedStacks,
+    /// A device asks which program it must run. `server_program` is the SHA-256 of the program of
+    /// the node that is asked.
+    DeviceProgram { report: Box<device_release::ProgramReport>, server_program: String },
+    /// The programs that this node must store for devices. Only the daemon itself may ask.
+    ProgramStock,
     /// The fingerprints of the cluster's projects. Only the daemon itself may ask.
     ProjectFingerprints,
 }
@@ -345,6 +351,8 @@ pub enum Answer {
     DeviceImages(Vec<DeviceImage>),
     DeviceArchitectures(Vec<String>),
     MovedStacks(Vec<MovedStack>),
+    DeviceProgram(Box<device_release::ProgramAnswer>),
+    ProgramStock(device_release::StockList),
     /// `None`: no leader has sent the list.
     ProjectFingerprints(Option<Vec<u64>>),
     /// Queues are full; nothing was changed. Try again.

@@ -1,7 +1,7 @@
 //! The name and the size of this machine, and how busy it is.
 
 use disco_model::{base::limits::NAME_BYTES_MAX, cluster::memory::MachineMemory};
-use std::{fs, thread};
+use std::{fs, io::Read as _, path::Path, thread};
 
 /// The length of one tick in proc_stat(5), in microseconds.
 const TICK_US: u64 = 10_000;
@@ -12,6 +12,23 @@ pub fn name() -> String {
     let name: String =
         name.trim().chars().filter(char::is_ascii_graphic).take(NAME_BYTES_MAX).collect();
     if name.is_empty() { "node".into() } else { name }
+}
+
+/// The architecture that an ELF file is for (elf(5), `e_machine`). `None`: this is not an ELF file,
+/// or it cannot be read.
+pub fn architecture_of(path: &Path) -> Option<&'static str> {
+    let mut header = [0; 20];
+    fs::File::open(path).ok()?.read_exact(&mut header).ok()?;
+    if &header[..4] != b"\x7fELF" {
+        return None;
+    }
+    Some(match (header[4], header[5], u16::from_le_bytes([header[18], header[19]])) {
+        (2, 1, 62) => "x86_64",
+        (2, 1, 183) => "aarch64",
+        (2, 1, 243) => "riscv64",
+        (1, 1, 40) => "armv7l",
+        _ => "another kind of machine",
+    })
 }
 
 /// The number of processors that this process may use.

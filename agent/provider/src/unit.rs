@@ -26,6 +26,13 @@ pub const RUNNER_UNIT: &str = "disco-runner.service";
 /// The folder in which a new program for the runner is placed before the runner switches to it.
 pub const RUNNER_NEW: &str = "/usr/local/lib/disco/new";
 
+/// The file that marks a machine as a device. It lets the runner take its program from the daemon.
+pub const DEVICE_MARK: &str = "/etc/disco/device";
+/// The file in the data dir that has a device's join token, until the device has joined.
+pub const ENROLMENT_TOKEN: &str = "enrolment-token";
+/// The file in the data dir in which the daemon tells a waiting `discod install` how far it is.
+pub const ENROLMENT_PROGRESS: &str = "enrolment-progress";
+
 /// A prefix for commands in root's shell. It makes the command run as the node's user (setpriv(1),
 /// util-linux).
 pub const AS_NODE: &str = "setpriv --reuid=disco --regid=disco --init-groups";
@@ -148,55 +155,106 @@ WantedBy=multi-user.target
 /// (owned by root, mode 0600), and then runs this script as root. The script checks which steps are
 /// already done, so it is safe to interrupt it anywhere and run it again.
 pub fn setup() -> String {
-    SETUP.replace("@UNIT@", UNIT_TEXT).replace("@RUNNER_UNIT@", RUNNER_UNIT_TEXT)
+    [BEGINNING, RUNNING_SYSTEM, &files(), START].concat()
 }
 
-const SETUP: &str = r#"set -eu
+/// Returns the script of [`setup`] for a device. It also gives the daemon the join `token`, if there
+/// is one. The token must have been checked, because it becomes a part of the script.
+///
+/// With `is_card`, the script prepares the system in its working directory, and starts nothing.
+pub fn device_setup(token: Option<&str>, is_card: bool) -> String {
+    let as_node = "cd ./var/lib/disco && umask 077 && setpriv --reuid=$user --regid=$group \
+                   --clear-groups sh -ec";
+    let mut device = String::new();
+    if !is_card {
+        // The daemon tells the installer in this file whether it has joined. The earlier daemon must
+        // not write there.
+        device += &format!(
+            "systemctl stop {UNIT} >/dev/null 2>&1 || true\n({as_node} ': >{ENROLMENT_PROGRESS}')\n"
+        );
+    }
+    if let Some(token) = token {
+        let file = ENROLMENT_TOKEN;
+        device += &format!(
+            "({as_node} 'cat >{file}.new; sync {file}.new; mv -f {file}.new {file}') <<'END'\n\
+             {token}\nEND\n"
+        );
+    }
+    let (system, end) = if is_card { (CARD, ENABLE_ON_CARD) } else { (RUNNING_SYSTEM, START) };
+    [BEGINNING, system, &files(), &device, end].concat()
+}
+
+fn files() -> String {
+    FILES.replace("@UNIT@", UNIT_TEXT).replace("@RUNNER_UNIT@", RUNNER_UNIT_TEXT)
+}
+
+const BEGINNING: &str = r#"set -eu
 PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 fail() { echo "$*" >&2; exit 1; }
 [ "$(id -u)" = 0 ] || fail 'this script must run as root'
-[ -d /run/systemd/system ] || fail 'systemd does not run on this machine'
+# own_user HOME FLAGS: adds the user, unless it has a home.
+own_user() {
+case $1 in
+    /var/lib/disco) ;;
+    '~disco') shift; useradd "$@" --system --user-group --home-dir /var/lib/disco --no-create-home --shell /usr/sbin/nologin disco ;;
+    *) fail "this machine has another user \`disco\`: its home is $1, not /var/lib/disco" ;;
+esac
+}
+"#;
+
+const RUNNING_SYSTEM: &str = r#"[ -d /run/systemd/system ] || fail 'systemd does not run on this machine'
+cd /
 # A shell leaves ~NAME as it is if there is no such user.
 home=~disco
-case $home in
-    /var/lib/disco) ;;
-    '~disco') useradd --system --user-group --home-dir /var/lib/disco --no-create-home --shell /usr/sbin/nologin disco ;;
-    *) fail "this machine has another user \`disco\`: its home is $home, not /var/lib/disco" ;;
-esac
-mkdir -p /etc/disco /var/lib/disco
-chown root:disco /etc/disco && chmod 750 /etc/disco
-chown disco:disco /var/lib/disco && chmod 700 /var/lib/disco
+own_user "$home"
+user=disco group=disco sbin=/usr/local/sbin
+"#;
+
+/// Like [`RUNNING_SYSTEM`], for a system that is only mounted, and has user ids of its own.
+const CARD: &str = r#"umask 022
+field() { awk -F: -v n=$1 '$1 == "disco" { print $n }' ./etc/passwd; }
+home=$(field 6)
+[ -n "$home" ] || home='~disco'
+own_user "$home" --prefix "$PWD"
+user=$(field 3) group=$(field 4) sbin=../sbin
+mkdir -p ./etc/systemd/system/multi-user.target.wants
+"#;
+
+/// Puts the files in place, below the working directory.
+const FILES: &str = r#"mkdir -p ./etc/disco ./var/lib/disco
+chown 0:$group ./etc/disco && chmod 750 ./etc/disco
+chown $user:$group ./var/lib/disco && chmod 700 ./var/lib/disco
 changed=
-if [ -f /usr/local/bin/.discod.new ]; then
-    chown root:root /usr/local/bin/.discod.new && chmod 755 /usr/local/bin/.discod.new
-    sync /usr/local/bin/.discod.new
-    mv -f /usr/local/bin/.discod.new /usr/local/bin/discod
+if [ -f ./usr/local/bin/.discod.new ]; then
+    chown 0:0 ./usr/local/bin/.discod.new && chmod 755 ./usr/local/bin/.discod.new
+    sync ./usr/local/bin/.discod.new
+    mv -f ./usr/local/bin/.discod.new ./usr/local/bin/discod
     changed=yes
 fi
-[ -x /usr/local/bin/discod ] || fail 'there is no /usr/local/bin/discod'
+[ -x ./usr/local/bin/discod ] || fail 'there is no /usr/local/bin/discod'
 # The runner has a program of its own, because `disco upgrade` replaces it without touching the installed one.
-lib=/usr/local/lib/disco
+lib=./usr/local/lib/disco
 if [ -n "$changed" ] || [ ! -x $lib/discod ]; then
     # SELinux labels what is below sbin as programs, also in a relabel, and what is below lib as libraries.
     if [ -L $lib ] || [ ! -e $lib ]; then
-        mkdir -p -m 755 /usr/local/lib /usr/local/sbin /usr/local/sbin/disco-runner
-        ln -sfn /usr/local/sbin/disco-runner $lib
+        mkdir -p -m 755 ./usr/local/lib ./usr/local/sbin ./usr/local/sbin/disco-runner
+        ln -sfn $sbin/disco-runner $lib
     fi
     chmod 755 $lib
-    ln -f /usr/local/bin/discod $lib/.new 2>/dev/null || cp -f /usr/local/bin/discod $lib/.new
+    ln -f ./usr/local/bin/discod $lib/.new 2>/dev/null || cp -f ./usr/local/bin/discod $lib/.new
     chcon -t bin_t $lib/.new 2>/dev/null || true
     mv -f $lib/.new $lib/discod
 fi
-if [ -f /etc/disco/.disco.toml.new ]; then
-    chown root:disco /etc/disco/.disco.toml.new && chmod 640 /etc/disco/.disco.toml.new
-    sync /etc/disco/.disco.toml.new
-    mv -f /etc/disco/.disco.toml.new /etc/disco/disco.toml
+if [ -f ./etc/disco/.disco.toml.new ]; then
+    chown 0:$group ./etc/disco/.disco.toml.new && chmod 640 ./etc/disco/.disco.toml.new
+    sync ./etc/disco/.disco.toml.new
+    mv -f ./etc/disco/.disco.toml.new ./etc/disco/disco.toml
     changed=yes
 fi
-[ -f /etc/disco/disco.toml ] || fail 'there is no /etc/disco/disco.toml'
+[ -f ./etc/disco/disco.toml ] || fail 'there is no /etc/disco/disco.toml'
 # put_unit NAME: writes the unit from stdin.
 put_unit() {
-    unit=/etc/systemd/system/$1
+    unit=./etc/systemd/system/$1
     cat >$unit.new
     if cmp -s $unit.new $unit; then
         rm -f $unit.new
@@ -210,7 +268,9 @@ put_unit disco-runner.service <<'END_OF_UNIT'
 @RUNNER_UNIT@END_OF_UNIT
 put_unit disco.service <<'END_OF_UNIT'
 @UNIT@END_OF_UNIT
-systemctl daemon-reload
+"#;
+
+const START: &str = r#"systemctl daemon-reload
 # An earlier release has started these tasks, inside the daemon's unit and with its rights. The new unit could not start beside them.
 if [ -d /var/lib/disco/tasks ]; then
     systemctl stop disco.service
@@ -222,6 +282,12 @@ systemctl enable disco.service >/dev/null 2>&1
 if [ -n "$changed" ]; then systemctl --no-block restart disco-runner.service; else systemctl --no-block start disco-runner.service; fi
 # Do not wait for the restart: joining may take longer than the SSH connection stays open.
 if [ -n "$changed" ]; then systemctl --no-block restart disco.service; else systemctl --no-block start disco.service; fi
+"#;
+
+const ENABLE_ON_CARD: &str = r#"for unit in disco-runner.service disco.service; do
+    ln -sfn /etc/systemd/system/$unit ./etc/systemd/system/multi-user.target.wants/$unit
+done
+sync -f ./etc ./usr/local/bin ./var/lib/disco
 "#;
 
 /// Wraps the user's own setup `script` for root's shell, so that it is not run again on a machine
@@ -279,10 +345,19 @@ pub fn labelled<'a>(
 /// and prints `MISSING`. In that case, put the program into `RUNNER_NEW`, named `discod`, and run
 /// the script again.
 ///
-/// If root has no copy of the program yet, the digest must come from the administrator and not from
-/// a node. Otherwise a compromised node could make root run any program.
+/// If root of a server has no copy of the program yet, the digest must come from the administrator
+/// and not from a node. Otherwise a compromised node could make root run any program.
 pub fn renewal(program: &Digest) -> String {
     RENEWAL.replace("@SHA256@", program.as_str())
+}
+
+/// Returns a command for root that prints up to `bytes_max` of the program `sha256` that the daemon
+/// has stored. Root must not trust that file, so the command reads it as the node's user.
+pub fn print_daemons_program(sha256: &str, bytes_max: u64) -> String {
+    format!(
+        "timeout 120 {AS_NODE} cat {DATA_DIR}/programs/{sha256}/discod </dev/null | head -c \
+         {bytes_max}"
+    )
 }
 
 /// What the script of [`renewal`] prints if root has no copy of the program.
@@ -574,7 +649,9 @@ mod tests {
     #[test]
     fn a_shell_understands_the_scripts() {
         assert!(!KEEP_PROGRAM.contains('\''), "the script must be safe to put in single quotes");
-        for script in [setup(), renewal(&digest()), REMOVAL.to_owned(), KEEP_PROGRAM.to_owned()] {
+        let devices = [true, false].map(|is_card| device_setup(Some("DISCO1-a-b"), is_card));
+        let others = [setup(), renewal(&digest()), REMOVAL.to_owned(), KEEP_PROGRAM.to_owned()];
+        for script in others.into_iter().chain(devices) {
             let shell = std::process::Command::new("sh")
                 .arg("-n")
                 .stdin(std::process::Stdio::piped())

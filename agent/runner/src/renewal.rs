@@ -4,8 +4,8 @@
 
 use super::{task_logs::output::LogWriterHandle, tasks::watch};
 use crate::error::RunnerError;
-use disco_model::services::runner::RenewResult;
-use disco_os::{frame, helpers, probe, process, syscall};
+use disco_model::services::runner::{RenewResult, ResidentProcess};
+use disco_os::{frame, helpers, probe, process, resident, syscall};
 use futures_lite::FutureExt;
 use smol::Async;
 use std::{
@@ -153,6 +153,24 @@ impl UpgradeRequest {
         command.arg0("discod").args(own_arguments()).arg(INHERITED_DESCRIPTORS_OPTION).arg(numbers);
         Err(process::execute(&mut command, TAKEOVER_TIMEOUT_S))
     }
+}
+
+/// Starts `discod runner --adopt`, which gives the runner of a device the daemon's program with this
+/// digest, and answers on `requester`. That takes a process of its own, because it outlasts the
+/// runner's present program.
+pub(super) async fn start_adoption(
+    requester: &Async<UnixStream>,
+    sha256: String,
+) -> io::Result<()> {
+    let answer = OwnedFd::from(requester.get_ref().try_clone()?);
+    helpers::unblock(move || {
+        let own_program = std::path::Path::new("/proc/self/exe");
+        let mut command =
+            resident::command(own_program, ResidentProcess::Runner, Default::default());
+        command.arg("--adopt").arg(sha256).stdout(answer);
+        resident::launch(command, ResidentProcess::Runner)
+    })
+    .await
 }
 
 /// Returns the arguments of this process, without the option that an earlier upgrade has added.

@@ -164,7 +164,10 @@ impl MainLoop {
             // The leader has answered this node's status report with instructions ("orders").
             // Record the time, because a worker counts as healthy only while these keep coming. An
             // answer that lists no managers only points to another node, and does not count.
-            Input::ReportAnswered { leader: Some(_), managers, .. } if !managers.is_empty() => {
+            Input::ReportAnswered { leader: Some(_), managers, orders, .. }
+                if !managers.is_empty() =>
+            {
+                self.api.release_news.note(orders);
                 self.api.last_orders.note();
             }
             // These tasks were started by the previous daemon. Each may have a Unix socket for the
@@ -299,6 +302,7 @@ impl MainLoop {
                     self.keys.learn(&access.authorities, &self.disk, &self.handle);
                     self.peers.keep_only(&access);
                     self.api.authorizer.learn(access);
+                    self.api.stock.check.wake();
                 }
                 self.api.activity.note(ActivityKind::Routine);
                 self.api.changes.notify();

@@ -66,6 +66,8 @@ pub fn main(build: BuildFeatures) -> ExitCode {
         Some(argument) if argument == "__prune" => drivers::copies::pruning::main(),
         // Reads files from a backup.
         Some(argument) if argument == "__browse" => drivers::copies::browsing::main(),
+        // Makes this machine, or a mounted SD card, a device.
+        Some(argument) if argument == "install" => startup::install::main(arguments),
         // The long-running helpers: the supervisor of the containers, and the two proxies.
         Some(argument) if argument == "runner" => runner::main(arguments),
         Some(argument) if argument == "links" => forwarder::main(ResidentProcess::Links, arguments),

@@ -5,16 +5,21 @@ use super::process::{
     detach::{Detached, detach_helper},
     telemetry,
 };
+use super::startup::install::run_script;
 use crate::drivers::runtime::renew::{RenewOutcome, renew};
-use disco_model::services::runner::RUNNER_PID;
-use disco_os::{digest::Digest, process::ProcessRecord, syscall, user};
+use disco_model::{
+    base::limits::PROGRAM_BYTES_MAX,
+    services::runner::{RUNNER_PID, RenewResult},
+};
+use disco_os::{digest::Digest, frame, process::ProcessRecord, syscall, user};
+use disco_provider::unit;
 use disco_runner::{
     PreparedRunner, RunnerSettings, Starter, end_recorded, renewal, renewal::InheritedDescriptors,
 };
 use lexopt::{Arg, Parser, ValueExt};
 use std::{
     ffi::OsString,
-    io,
+    io::{self, Write as _},
     path::{Path, PathBuf},
     process::{ExitCode, id},
     sync::Arc,
@@ -38,6 +43,7 @@ pub(super) fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
             disco_runner::storage::device::release(Path::new(folder))
         }
         [renew, socket] if renew == "--renew" => return upgrade_runner(Path::new(socket)),
+        [adopt, sha256] if adopt == "--adopt" => adopt_in_background(&sha256.to_string_lossy()),
         // Print which version of the upgrade protocol this executable speaks.
         [check] if check == "--check" => {
             print!("{}", renewal::PROTOCOL_VERSION);
@@ -82,6 +88,50 @@ fn upgrade_runner(socket: &Path) -> ExitCode {
             ExitCode::from(2)
         }
     }
+}
+
+/// Implements `discod runner --adopt`, which the runner starts at the daemon's request. Goes to the
+/// background, and answers the daemon on standard output.
+fn adopt_in_background(sha256: &str) -> io::Result<()> {
+    if let syscall::Fork::Parent { .. } = syscall::fork()? {
+        return Ok(());
+    }
+    let result = match adopt(sha256) {
+        Ok(()) => RenewResult::Done,
+        Err(error) => RenewResult::Refused(error.to_string()),
+    };
+    frame::blocking::send(&mut io::stdout(), &result)?;
+    io::stdout().flush()
+}
+
+/// Switches the runner of a device to the daemon's stored program, if that has this `sha256`. These
+/// are the steps that `disco upgrade` takes over SSH on a server.
+#[allow(clippy::disallowed_methods, reason = "runs in a process of its own")]
+fn adopt(sha256: &str) -> io::Result<()> {
+    if !Path::new(unit::DEVICE_MARK).exists() {
+        return Err(io::Error::other(
+            "only root may choose the runner's program, because `discod install` has not made this \
+             machine a device",
+        ));
+    }
+    let digest = Digest::parse(sha256).ok_or_else(|| io::Error::other("that is no SHA-256"))?;
+    let root = Path::new("/");
+    let has_switched =
+        || run_script(root, &unit::renewal(&digest)).map(|output| output.trim() != unit::MISSING);
+    if has_switched()? {
+        return Ok(());
+    }
+
+    let (print, new) = (unit::print_daemons_program(sha256, PROGRAM_BYTES_MAX), unit::RUNNER_NEW);
+    let copy = format!(
+        "set -e; umask 077; mkdir -p -m 755 {new}; rm -f {new}/discod; {print} >{new}/discod; sync \
+         {new}/discod"
+    );
+    run_script(root, &copy)?;
+    if has_switched()? {
+        return Ok(());
+    }
+    Err(io::Error::other("the daemon's copy of the binary does not have the recorded checksum"))
 }
 
 /// Parses the options of `discod runner`. Also returns the descriptors that `--renewed` names,

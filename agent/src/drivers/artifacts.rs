@@ -12,7 +12,7 @@ use bytes::Bytes;
 use disco_os::{digest::Digest, helpers, plain_file};
 use std::{
     fs::File,
-    io::{self, Read},
+    io::{self, Read, Seek as _, SeekFrom},
     path::{Path, PathBuf},
 };
 
@@ -60,6 +60,27 @@ impl Artifacts {
             }
         }
         if self.own()? == *digest { File::open(OWN).map(Some) } else { Ok(None) }
+    }
+
+    /// Whether this node has the program. Does not check that the file is intact.
+    pub(crate) fn has(&self, digest: &Digest) -> bool {
+        matches!(self.find(digest), Ok(Some(_)))
+    }
+
+    /// Returns the size of a program, and up to `bytes_max` of it from `offset` on. Returns `None` if
+    /// this node does not have it.
+    pub(crate) fn piece(
+        &self,
+        digest: &Digest,
+        offset: u64,
+        bytes_max: usize,
+    ) -> io::Result<Option<(u64, Vec<u8>)>> {
+        let Some(mut file) = self.find(digest)? else { return Ok(None) };
+        let total = file.metadata()?.len();
+        file.seek(SeekFrom::Start(offset.min(total)))?;
+        let mut piece = Vec::new();
+        file.take(bytes_max as u64).read_to_end(&mut piece)?;
+        Ok(Some((total, piece)))
     }
 
     /// Opens a program to send it; `None` if this node does not have it.

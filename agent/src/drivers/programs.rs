@@ -25,7 +25,7 @@ use disco_os::{
 use std::{
     ffi::OsStr,
     fs::{self, File, OpenOptions, Permissions},
-    io::{self, Error, ErrorKind, Write},
+    io::{self, Error, ErrorKind, Read as _, Write},
     os::unix::fs::{OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
     process::Command,
@@ -40,6 +40,10 @@ use std::{
 const NAME: &str = "discod";
 /// The prefix of a program's file name while the file is being written.
 const UNFINISHED: &str = ".new-";
+/// The prefix of a program's file name during a download that can be resumed.
+const PARTIAL: &str = "partial-";
+/// The most bytes of a program in one compressed piece.
+pub(crate) const PIECE_BYTES_MAX: usize = 64 * 1024;
 const RECORD_BYTES_MAX: u64 = 64 * 1024;
 /// How many programs stay on disk. The oldest ones are deleted first, except those that the node
 /// may still have to start.
@@ -65,6 +69,8 @@ struct ProgramStoreState {
     commands_known: u32,
     /// Counts the files written so far, so that each unfinished file has its own name.
     files_written: AtomicU32,
+    /// The programs that this manager must store for devices.
+    for_devices: Mutex<Vec<String>>,
 }
 
 /// What a program reports about itself.
@@ -129,6 +135,7 @@ impl ProgramStore {
             reruns_same_program_after_stop: AtomicBool::new(false),
             commands_known,
             files_written: AtomicU32::new(0),
+            for_devices: Mutex::default(),
         })))
     }
 
@@ -403,12 +410,59 @@ impl ProgramStore {
             file.write_all(&piece)?;
         }
         if hasher.finish() != *digest {
-            return Err(Error::new(
-                ErrorKind::InvalidData,
-                "the received data does not match the checksum of the discod binary",
-            ));
+            return Err(wrong_checksum());
         }
         self.finish(file, &unfinished, digest)
+    }
+
+    /// Returns how many bytes of the program `digest` an earlier download has stored. Deletes the
+    /// partial downloads of other programs.
+    pub(crate) fn resume_download(&self, digest: &Digest) -> io::Result<u64> {
+        fs::create_dir_all(&self.0.folder)?;
+        let path = self.partial_path(digest);
+        for entry in fs::read_dir(&self.0.folder)?.flatten() {
+            if entry.file_name().to_string_lossy().starts_with(PARTIAL) && entry.path() != path {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(fs::metadata(path).map_or(0, |file| file.len()))
+    }
+
+    /// Appends `piece` to the download of a program of `total` bytes. Returns how many bytes are
+    /// stored now, or `None` if the program is complete.
+    ///
+    /// # Errors
+    /// As [`ProgramStore::take`]. A download with the wrong checksum is deleted.
+    pub(crate) fn continue_download(
+        &self,
+        digest: &Digest,
+        total: u64,
+        piece: &[u8],
+    ) -> io::Result<Option<u64>> {
+        let path = self.partial_path(digest);
+        let mut file = OpenOptions::new().append(true).create(true).mode(0o700).open(&path)?;
+        let stored = file.metadata()?.len();
+        self.check_room(total.saturating_sub(stored))?;
+        file.write_all(piece)?;
+        let length = stored + piece.len() as u64;
+        if length < total && !piece.is_empty() {
+            return Ok(Some(length));
+        }
+
+        let unfinished = Unfinished(path);
+        if Digest::of_file(&unfinished.0)? != *digest {
+            return Err(wrong_checksum());
+        }
+        self.finish(file, &unfinished, digest).map(|()| None)
+    }
+
+    fn partial_path(&self, digest: &Digest) -> PathBuf {
+        self.0.folder.join(format!("{PARTIAL}{}", digest.as_str()))
+    }
+
+    /// Protects these programs from deletion, in place of those of the last call.
+    pub(crate) fn keep_for_devices(&self, programs: Vec<String>) {
+        *self.0.for_devices.lock().unwrap_or_else(PoisonError::into_inner) = programs;
     }
 
     /// Stores a copy of the running program, so that the node can return to it if the next program
@@ -427,6 +481,18 @@ impl ProgramStore {
     /// dropped. Fails with `StorageFull` if less than `DISK_RESERVE` would remain free.
     fn unfinished(&self, length: u64) -> io::Result<(Unfinished, File)> {
         fs::create_dir_all(&self.0.folder)?;
+        self.check_room(length)?;
+        let path = self
+            .0
+            .folder
+            .join(format!("{UNFINISHED}{}", self.0.files_written.fetch_add(1, Ordering::Relaxed)));
+        let file =
+            OpenOptions::new().write(true).create(true).truncate(true).mode(0o700).open(&path)?;
+        Ok((Unfinished(path), file))
+    }
+
+    /// Fails with `StorageFull` if less than `DISK_RESERVE` would remain after `length` more bytes.
+    fn check_room(&self, length: u64) -> io::Result<()> {
         let free = syscall::free_bytes(&self.0.folder)?;
         let needed = length + DISK_RESERVE;
         if free < needed {
@@ -436,13 +502,7 @@ impl ProgramStore {
             );
             return Err(Error::new(ErrorKind::StorageFull, message));
         }
-        let path = self
-            .0
-            .folder
-            .join(format!("{UNFINISHED}{}", self.0.files_written.fetch_add(1, Ordering::Relaxed)));
-        let file =
-            OpenOptions::new().write(true).create(true).truncate(true).mode(0o700).open(&path)?;
-        Ok((Unfinished(path), file))
+        Ok(())
     }
 
     /// Syncs a completely written binary, moves it to its final path, and deletes old binaries if
@@ -459,7 +519,7 @@ impl ProgramStore {
     }
 
     /// If there are too many programs, deletes the oldest ones. Keeps those that the node may still
-    /// have to start.
+    /// have to start, or to send to a device.
     fn delete_unneeded(&self, newest: &Digest) -> io::Result<()> {
         let mut stored: Vec<(SystemTime, PathBuf)> = Vec::new();
         for entry in fs::read_dir(&self.0.folder)?.flatten().filter(|entry| entry.path().is_dir()) {
@@ -467,11 +527,14 @@ impl ProgramStore {
         }
         stored.sort();
         let record = self.record();
+        let for_devices = self.0.for_devices.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let too_many = stored.len().saturating_sub(PROGRAMS_KEPT);
         let is_needed = |path: &Path| {
-            path.file_name()
-                .and_then(OsStr::to_str)
-                .is_none_or(|name| record.needs(name) || name == newest.as_str())
+            path.file_name().and_then(OsStr::to_str).is_none_or(|name| {
+                record.needs(name)
+                    || name == newest.as_str()
+                    || for_devices.iter().any(|it| it == name)
+            })
         };
         for (_, path) in stored.iter().filter(|(_, path)| !is_needed(path)).take(too_many) {
             fs::remove_dir_all(path)?;
@@ -515,6 +578,30 @@ struct Unfinished(PathBuf);
 impl Drop for Unfinished {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.0);
+    }
+}
+
+fn wrong_checksum() -> Error {
+    let message = "the received data does not match the checksum of the discod binary";
+    Error::new(ErrorKind::InvalidData, message)
+}
+
+/// Compresses one piece of a program.
+pub(crate) fn deflate(bytes: &[u8]) -> Vec<u8> {
+    let mut encoder = flate2::write::DeflateEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(bytes).and_then(|()| encoder.finish()).expect("writing to memory cannot fail")
+}
+
+/// Decompresses one piece of a program.
+pub(crate) fn inflate(piece: &[u8]) -> io::Result<Vec<u8>> {
+    let mut data = Vec::new();
+    let decoder = flate2::bufread::DeflateDecoder::new(piece);
+    match decoder.take(PIECE_BYTES_MAX as u64 + 1).read_to_end(&mut data) {
+        Ok(..=PIECE_BYTES_MAX) => Ok(data),
+        _ => Err(Error::new(
+            ErrorKind::InvalidData,
+            "a compressed piece of the binary is damaged or too large",
+        )),
     }
 }
 
@@ -568,6 +655,21 @@ mod tests {
             ErrorKind::InvalidData
         );
         assert!(!store.has(&other));
+    }
+
+    #[test]
+    fn a_download_continues_after_a_restart_and_is_checked() {
+        let (folder, store) = store();
+        let (digest, _) = program("whole");
+        assert_eq!(store.resume_download(&digest).expect("the disk works"), 0);
+        assert_eq!(store.continue_download(&digest, 5, b"wh").expect("the disk works"), Some(2));
+
+        let store = ProgramStore::open(folder.path(), 6).expect("the folder can be read");
+        assert_eq!(store.resume_download(&digest).expect("the disk works"), 2);
+        assert!(store.continue_download(&digest, 5, b"ale").is_err() && !store.has(&digest));
+        assert_eq!(store.resume_download(&digest).expect("the disk works"), 0);
+        assert_eq!(store.continue_download(&digest, 5, b"whole").expect("the disk works"), None);
+        assert!(store.has(&digest));
     }
 
     #[test]

@@ -9,10 +9,10 @@ use crate::{
     folder::files::read_whole,
     terminal::{message::Failure, out::Out},
 };
+use disco_os::machine::architecture_of;
 use disco_pki::sha256;
 use std::{
-    fs::File,
-    io::{BufRead as _, Read as _},
+    io::BufRead as _,
     path::{Path, PathBuf},
     sync::Once,
 };
@@ -113,7 +113,7 @@ impl SearchPaths {
         for path in &candidates {
             // Read the ELF header's `e_machine`. `None` means that the file is missing or no
             // program.
-            match machine_of(path) {
+            match architecture_of(path) {
                 Some(actual_arch) if actual_arch == arch => return Ok(path.clone()),
                 Some(actual_arch) => {
                     mismatches.push(format!("{} is for {actual_arch}", path.display()))
@@ -149,23 +149,6 @@ fn canonical(arch: &str) -> &str {
         "arm64" => "aarch64",
         other => other,
     }
-}
-
-/// The architecture that an ELF file is for (elf(5), `e_machine`). `None`: this is not an ELF file,
-/// or it cannot be read.
-fn machine_of(path: &Path) -> Option<&'static str> {
-    let mut header = [0; 20];
-    File::open(path).ok()?.read_exact(&mut header).ok()?;
-    if &header[..4] != b"\x7fELF" {
-        return None;
-    }
-    Some(match (header[4], header[5], u16::from_le_bytes([header[18], header[19]])) {
-        (2, 1, 62) => "x86_64",
-        (2, 1, 183) => "aarch64",
-        (2, 1, 243) => "riscv64",
-        (1, 1, 40) => "armv7l",
-        _ => "another kind of machine",
-    })
 }
 
 fn read(path: &Path) -> Result<Program, Failure> {

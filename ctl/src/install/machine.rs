@@ -415,12 +415,7 @@ impl Machine {
 
         // Root must not trust the daemon's file, so read it with the rights of the node's user.
         let (sha256, path) = (&program.sha256, format!("{}/discod", unit::RUNNER_NEW));
-        let print_daemons_file = format!(
-            "timeout 120 {} cat {}/programs/{sha256}/discod </dev/null | head -c {}",
-            unit::AS_NODE,
-            unit::DATA_DIR,
-            program.bytes.len()
-        );
+        let print_daemons_file = unit::print_daemons_program(sha256, program.bytes.len() as u64);
         let empty_stdin = Vec::new();
         // `upload` runs the command on the machine, and saves its output at `path` only if that has
         // the expected checksum.

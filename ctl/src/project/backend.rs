@@ -145,6 +145,16 @@ pub trait ProviderBackend: Sync {
         Ok(AccessChanges::default())
     }
 
+    /// Whether the provider's firewall keeps devices from reaching the nodes' port.
+    fn is_closed_to_devices(&self, _: &Context) -> Result<bool, Failure> {
+        Ok(false)
+    }
+
+    /// Opens the nodes' port to all addresses, so that no later command closes it again.
+    fn open_to_devices(&self, _: &Context) -> Result<(), Failure> {
+        Ok(())
+    }
+
     /// Closes the nodes' port to `ranges`, which were taken from
     /// [`Project::ranges_to_close_at_end`].
     fn close_access(&self, _: &mut Project, _ranges: &[String]) -> Result<(), Failure> {

@@ -18,9 +18,10 @@ use crate::{
     folder::context::{ClusterFile, Context},
     install::target::SshTarget,
     project::{ProviderBackend, disks, ports},
-    terminal::{message::Failure, out::Out, text::plain},
+    terminal::{message::Failure, out::Out, prompt::ask, text::plain},
 };
 use disco_model::base::ids::ClusterId;
+use disco_model::cluster::node::PORT;
 use disco_model::network::open_port::RuleCount;
 use disco_model::projects::plan_line::PlannedChange;
 use disco_provider::Provider;
@@ -112,6 +113,47 @@ pub fn has_firewall_of_another_folder(context: &Context, status: &v1::Status) ->
     let of_clouds = [disco_provider::aws::parameter::GROUP, disco_provider::script::FIREWALL];
     of_clouds.iter().any(|parameter| status.launch.contains_key(*parameter))
         && matches!(context.own_cluster(), Ok(None))
+}
+
+/// Asks whether to open the nodes' port to all addresses in a cloud's firewall, and does so. Devices
+/// call from addresses that change. A no is only a warning, because they may come through a VPN.
+pub async fn open_to_devices(
+    context: &Context,
+    out: Out,
+    yes: bool,
+    status: &v1::Status,
+) -> Result<(), Failure> {
+    let unreached =
+        format!("devices cannot join unless the cloud's firewall lets them reach port {PORT}");
+    // With `--socket`, the command may be talking to another cluster than the folder's.
+    if has_firewall_of_another_folder(context, status) || context.socket.is_some() {
+        if !status.public_node_addresses.is_empty() {
+            out.say(format!(
+                "warning: {unreached}; this command opens it only in the folder that has client.js"
+            ));
+        }
+        return Ok(());
+    }
+    let backend = backend_of_folder(context)?;
+    match backend.is_closed_to_devices(context) {
+        Ok(true) => {}
+        Ok(false) => return Ok(()),
+        Err(failure) => {
+            out.say(format!("warning: {unreached}, and {}", failure.in_one_line()));
+            return Ok(());
+        }
+    }
+    let question = format!(
+        "Open port {PORT} to the internet, so that devices can reach the cluster? Callers need a \
+         token or a certificate."
+    );
+    if ask(out, yes, &question).await? {
+        backend.open_to_devices(context)?;
+        out.say(format!("port {PORT}/tcp is now open to everybody"));
+    } else {
+        out.say(format!("warning: {unreached}; to open it, create a token with --yes"));
+    }
+    Ok(())
 }
 
 /// Opens the ports of public services to all addresses in the provider's firewall, closes those

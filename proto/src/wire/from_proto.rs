@@ -205,6 +205,10 @@ pub fn write(
         Wire::ImageRemove(remove) => WriteOp::Command(Command::ImageRemove(remove.name)),
 
         Wire::StateCheck(v1::StateCheck {}) => WriteOp::Command(Command::StateCheck),
+        Wire::DeviceRelease(v1::DeviceRelease { programs, within_s, returns }) => {
+            let programs = programs.into_iter().collect();
+            WriteOp::Command(Command::DeviceRelease { programs, within_s, returns })
+        }
         Wire::AdminRevoke(revoke) => {
             WriteOp::Command(Command::AdminRevoke { name: revoke.name, last: revoke.last })
         }

@@ -78,7 +78,7 @@ pub fn services_of(status: &v1::Status, project: &ProjectName) -> Vec<Value> {
 
 pub fn node(node: &v1::Node) -> Value {
     let labels: BTreeMap<_, _> = node.labels.iter().collect();
-    json!({
+    let mut object = json!({
         "id": node.id,
         "name": node.name,
         "address": node.address,
@@ -99,7 +99,15 @@ pub fn node(node: &v1::Node) -> Value {
         "task_users": non_empty(&node.task_users),
         // Disco's helper processes that still run the executable from before an upgrade.
         "old_processes": node.old_processes.iter().map(old_process).collect::<Vec<_>>(),
-    })
+    });
+    if node.role == "device" {
+        object["release"] = json!({
+            "version": non_empty(&node.release),
+            "behind": node.is_release_behind,
+            "failure": non_empty(&node.upgrade_failure),
+        });
+    }
+    object
 }
 
 /// Converts to JSON a helper process that still runs the executable from before an upgrade.

@@ -7,6 +7,7 @@
 pub mod admins;
 pub mod coded;
 mod deploys;
+pub mod device_upgrade;
 pub mod from_proto;
 pub mod history;
 pub mod json;

@@ -129,6 +129,8 @@ pub fn into_status(answer: Answer) -> Status {
         | Answer::DeviceImages(_)
         | Answer::DeviceArchitectures(_)
         | Answer::MovedStacks(_)
+        | Answer::DeviceProgram(_)
+        | Answer::ProgramStock(_)
         | Answer::ProjectFingerprints(_)
         | Answer::ImageSources(_) => {
             refuse("internal", "internal error: the answer belongs to another request")

@@ -984,7 +984,13 @@ fn node(
     } else {
         Role::Worker
     };
+    let program = record.program.map(|program| *program).unwrap_or_default();
     v1::Node {
+        architecture: record.architecture.unwrap_or(program.architecture),
+        release: program.version,
+        is_release_behind: program.is_behind,
+        upgrade_failure: program.failure.unwrap_or_default(),
+        token: record.token.unwrap_or_default(),
         clock_ahead_ms: wrong_clocks
             .iter()
             .find(|clock| clock.node == record.id)
@@ -1085,6 +1091,8 @@ mod tests {
             preference: None,
             certificate_status: Default::default(),
             label_limits: None,
+            token: None,
+            program: None,
             last_memory_kill: None,
             shutdown: None,
             machine_boot: None,

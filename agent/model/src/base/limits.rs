@@ -187,6 +187,8 @@ pub const LAUNCH_RETRY_MAX_MS: u64 = 12 * 3_600_000;
 
 /// Maximum size of one program (`discod`).
 pub const PROGRAM_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// Maximum number of devices that download a program from one server at once. The others wait.
+pub const DEVICE_DOWNLOADS_MAX: usize = 16;
 /// Maximum number of downloads of the program that a node serves at once, and the maximum time for
 /// each download.
 pub const ARTIFACT_FETCHES_MAX: usize = 4;

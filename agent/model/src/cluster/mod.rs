@@ -5,6 +5,7 @@ pub(super) mod acme_authority;
 pub mod admin;
 pub mod authority;
 pub mod condition;
+pub mod device_release;
 pub(super) mod host;
 pub mod joiner;
 pub mod loss;

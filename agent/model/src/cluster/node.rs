@@ -107,6 +107,12 @@ pub struct NodeRecord {
     /// The last `MachineBoot::id` that the node has reported (kind 13).
     #[n(31)]
     pub machine_boot: Option<u64>,
+    /// The id of the token with which a device has joined (kind 14).
+    #[n(50)]
+    pub token: Option<String>,
+    /// The program that a device runs (kind 14).
+    #[n(51)]
+    pub program: Option<Box<super::device_release::DeviceProgram>>,
 }
 
 /// One boot of a node's machine. It stays the same when only the daemon restarts.

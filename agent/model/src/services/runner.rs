@@ -247,6 +247,13 @@ pub enum Request {
         #[n(0)]
         program: String,
     },
+    /// Replace the runner's program by a copy of the daemon's stored program with this SHA-256.
+    /// [`RenewResult`] follows. Only the runner of an installed device agrees.
+    #[n(340)]
+    Adopt {
+        #[n(0)]
+        sha256: String,
+    },
     /// Perform a privileged operation for the process `discod links`. [`LinkAnswer`] follows.
     #[n(6)]
     Link(#[n(0)] LinkRequest),

@@ -465,6 +465,9 @@ pub struct NodeOrders {
     /// leader must place the current leader's tasks if that leader is lost. Never stored.
     #[n(15)]
     pub memory_needs: Option<crate::cluster::node_memory::MemoryNeeds>,
+    /// `DeviceRelease::number`, for a device. When it changes, the device asks for its program.
+    #[n(40)]
+    pub release: Option<u64>,
     /// The fingerprints of all projects. They are left out together with the tables, and never
     /// stored.
     #[n(16)]

@@ -12,7 +12,7 @@ use crate::{
     memory::GuardHandle,
     message::Message,
     mirror, network, record,
-    renewal::UpgradeRequest,
+    renewal::{self, UpgradeRequest},
     storage, tasks,
 };
 use async_channel::{Receiver, Sender};
@@ -180,6 +180,7 @@ async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
         }
         Request::Program => send_binary_digest(&stream).await,
         Request::Renew { program } => serve_upgrade(&stream, program, &messages).await,
+        Request::Adopt { sha256 } => renewal::start_adoption(&stream, sha256).await,
         // A task call is valid only after `Hello`.
         Request::Call { .. } => Ok(()),
     };

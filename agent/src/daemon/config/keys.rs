@@ -233,7 +233,8 @@ const SIGNALS: &str = "SIGTERM stops discod. If this node is the leader, it firs
 
 SIGHUP (systemctl reload disco) applies a change of the setting `log`. All other settings take effect at the next
 start. On the leader, SIGHUP also runs cluster.js again.";
-const OTHER_FLAGS: [(&str, &str); 6] = [
+const OTHER_FLAGS: [(&str, &str); 7] = [
+    ("install --help", "how to make this machine, or an SD card, a device"),
     ("--config FILE", "the file to read (DISCO_CONFIG)"),
     ("--check", "print the version and the Raft log commands that this binary supports"),
     ("--detach", "continue in the background and print the pid"),

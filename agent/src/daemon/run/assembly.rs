@@ -25,6 +25,7 @@ use crate::{
     },
     drivers::{
         api::{Api, History, KeySockets, clients::first_apply},
+        devices::upgrade::DeviceUpgrade,
         docker::DockerWatch,
         images,
         images::Images,
@@ -42,6 +43,7 @@ use disco_model::{
     base::error_chain::with_causes,
     cluster::{condition::NodeCondition, node::OnStop},
     io::{Input, Keyring, StoredState},
+    query::ManagerAddress,
     services::runner::NodeInfo,
 };
 use disco_net::{ingress::Ingress, links, links::Links};
@@ -262,6 +264,21 @@ pub(super) fn start_node(
         .0
         .spawn(api.renewals.clone().run(runtime.runner.clone(), program.store.clone(), report))
         .detach();
+    if identity.is_device {
+        let seeds = config.seeds.iter().cloned().map(ManagerAddress::unknown);
+        let upgrade = DeviceUpgrade {
+            news: api.release_news.clone(),
+            peers: peers.clone(),
+            replica: handle.clone(),
+            programs: program.store.clone(),
+            renewals: api.renewals.clone(),
+            servers: seeds.chain(saved.managers().iter().cloned()).collect(),
+        };
+        spawner.0.spawn(upgrade.run()).detach();
+    } else {
+        let stock = api.stock.clone().run(handle.clone(), peers.clone(), program.store.clone());
+        spawner.0.spawn(stock).detach();
+    }
     spawn_proxy_watchers(&links, &ingress, &handle, &spawner);
     let requests = RequestStore { ingress: ingress.clone(), logs: runtime.logs.clone() };
     spawner.0.spawn(requests.clone().run(spawner.clone())).detach();

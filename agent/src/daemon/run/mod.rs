@@ -24,7 +24,7 @@ use super::{
     },
     server::ListenError,
     startup::{
-        first_node,
+        enrolment, first_node,
         first_node::CreateClusterError,
         formation,
         formation::FormationResult,
@@ -334,7 +334,12 @@ async fn identity_or_new(
     spawner: Spawner,
 ) -> Result<Identity, RunError> {
     if let Some(identity) = data_dir.identity()? {
+        // A power cut may have come between saving the identity and deleting the token.
+        enrolment::delete_token(data_dir);
         return Ok(identity);
+    }
+    if let Some(token) = enrolment::token(data_dir) {
+        return Ok(enrolment::enrol(data_dir, config, token, advertised, spawner).await?);
     }
     let name = config.name.clone().unwrap_or_else(machine::name);
     // A prebuilt machine image may include the future cluster's CA and a join token.

@@ -16,6 +16,7 @@ use crate::{
         data_dir::{DataDir, DataDirError, Identity},
     },
     drivers::{
+        devices::enrolment::Progress,
         peers::join::{Answer, JoinAccepted, JoinRequest, ask},
         store::{OpenMode, Store, StoreError},
     },
@@ -81,6 +82,9 @@ pub(in crate::daemon) async fn join(
                 });
             }
             SeedRound::Out { .. } => {}
+        }
+        if let Some(problem) = applicant.logged.values().next_back() {
+            Progress::Waiting(problem.clone()).tell(applicant.data_dir.path()).await;
         }
         // Randomize the pause, so that nodes that start together do not all ask at the same moment.
         async_io::Timer::after(pause.mul_f32(0.5 + disco_pki::random_fraction())).await;

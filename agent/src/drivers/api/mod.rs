@@ -35,11 +35,12 @@ use self::{
     activity::Activity,
     authorizer::Authorizer,
     changes::StateWatchers,
-    services::{disco, join, peer},
+    services::{device_upgrade::DeviceUpgradeService, disco, join, peer},
     throttle::Throttle,
 };
 use crate::drivers::{
     artifacts::Artifacts,
+    devices::{stock::ProgramStock, upgrade::ReleaseNews},
     docker::DockerWatch,
     images::Images,
     inbox::ReplicaHandle,
@@ -80,6 +81,10 @@ pub struct Api {
     ingress: Ingress,
     pub(crate) docker: Option<Arc<DockerWatch>>,
     pub renewals: Arc<Renewals>,
+    /// On a manager: the programs for devices.
+    pub(crate) stock: Arc<ProgramStock>,
+    /// On a device: when to ask for its program.
+    pub(crate) release_news: Arc<ReleaseNews>,
     /// Limits the number of `disco forward` connections.
     tunnels: Arc<smol::lock::Semaphore>,
     /// Limits how many image files are sent at once.
@@ -153,6 +158,8 @@ impl Api {
             links,
             ingress,
             docker,
+            stock: Arc::default(),
+            release_news: Arc::default(),
             tunnels: Arc::new(smol::lock::Semaphore::new(TUNNELS_MAX)),
             image_files: Arc::new(smol::lock::Semaphore::new(IMAGE_FILES_SENT_MAX)),
             device_downloads: Default::default(),
@@ -168,7 +175,7 @@ impl Api {
         })
     }
 
-    /// The routes of the three gRPC services and of the program download. Both the TCP port and
+    /// The routes of the gRPC services and of the program download. Both the TCP port and
     /// `control.sock` have them.
     pub fn routes(self: &Arc<Api>, limits: &ServerLimits) -> Routes {
         let api = self.clone();
@@ -183,6 +190,7 @@ impl Api {
             .disco(Arc::new(disco::DiscoService(self.clone())))
             .join(Arc::new(join::JoinService(self.clone())))
             .peer(Arc::new(peer::PeerService(self.clone())))
+            .device_upgrade(Arc::new(DeviceUpgradeService(self.clone())))
             .plain(artifact::PATH, move |request| artifact::serve(api.clone(), request))
     }
 }

@@ -5,7 +5,10 @@
 //! command confirms the new one.
 
 use super::{Api, activity::ActivityKind};
-use crate::{VERSION, drivers::programs::ProgramStore};
+use crate::{
+    VERSION,
+    drivers::programs::{ProgramStore, inflate},
+};
 use disco_model::{
     base::{ids::NodeId, limits::PROGRAM_BYTES_MAX},
     cluster::program::{FEATURE_LEVEL_MIN, UPGRADE_WITH_REBOOT},
@@ -23,10 +26,7 @@ use proto::{
         to_proto,
     },
 };
-use std::{
-    io::{self, Read as _},
-    time::Duration,
-};
+use std::{io, time::Duration};
 use tonic::{Status, Streaming};
 
 /// Time limit for the next piece of a program. Only one program is received at a time, so a slow
@@ -34,8 +34,6 @@ use tonic::{Status, Streaming};
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many received pieces may be queued for writing to the disk.
 const QUEUED_MESSAGES_MAX: usize = 4;
-/// The limit for the content of a compressed piece.
-const INFLATED_BYTES_MAX: usize = 64 * 1024;
 /// The allowed lengths of a trial, in seconds.
 const WITHIN_S: std::ops::RangeInclusive<u32> = 10..=3600;
 /// Refusal code: the node does not have the program. The caller can send it with `KeepProgram` and
@@ -80,7 +78,7 @@ impl Api {
         let mut remaining_bytes = first.total;
         let mut piece = Some(first);
         while let Some(v1::ProgramPiece { data, is_deflated, .. }) = piece {
-            let data = if is_deflated { inflate(&data)? } else { data };
+            let data = if is_deflated { inflate(&data).map_err(refused)? } else { data };
             remaining_bytes = remaining_bytes
                 .checked_sub(data.len() as u64)
                 .ok_or_else(|| refuse("invalid", "the binary is larger than its announced size"))?;
@@ -130,7 +128,7 @@ impl Api {
     }
 
     #[allow(clippy::disallowed_methods, reason = "calls the store on a helper thread")]
-    async fn has_program(&self, digest: Digest) -> bool {
+    pub(super) async fn has_program(&self, digest: Digest) -> bool {
         let programs = self.programs.clone();
         helpers::unblock(move || programs.has(&digest)).await
     }
@@ -174,6 +172,7 @@ impl Api {
     /// Carries out a step of an upgrade on this node, and returns the node's upgrade status. `look`
     /// only reports. `try` restarts the node with a new binary on trial, which means that it can
     /// still return to the previous one. `confirm` keeps that binary, and `give_up` rolls back.
+    /// `keep` checks that this node has a binary for devices.
     ///
     /// # Errors
     /// [`NO_PROGRAM`]: this node does not have the program. `invalid`: the request is malformed,
@@ -192,6 +191,13 @@ impl Api {
                 // their status is fresh. An administrator may just have installed a new binary for
                 // one of them.
                 self.renewals.wake();
+                None
+            }
+            "keep" => {
+                if !self.has_program(digest(&request.sha256)?).await {
+                    return Err(refuse(NO_PROGRAM, "this node does not have that binary"));
+                }
+                self.stock.check.wake();
                 None
             }
             "try" => self.try_program(request).await?,
@@ -235,7 +241,7 @@ impl Api {
     #[allow(clippy::disallowed_methods, reason = "calls the store on a helper thread")]
     async fn check_rolling_upgrade(&self, request: &v1::ProgramRequest) -> Result<(), Status> {
         let obstacle = match request.step.as_str() {
-            "look" | "give_up" => return Ok(()),
+            "look" | "keep" | "give_up" => return Ok(()),
             _ if request.commands_needed < FEATURE_LEVEL_MIN => {
                 "the cluster has not finished an upgrade to 0.2.0 or later"
             }
@@ -407,12 +413,12 @@ fn will_be_replaced_soon(process: &OldProcess, is_runner_current: bool) -> bool 
     }
 }
 
-fn digest(text: &str) -> Result<Digest, Status> {
+pub(super) fn digest(text: &str) -> Result<Digest, Status> {
     Digest::parse(text).ok_or_else(|| invalid("sha256", text))
 }
 
 /// Converts an error from the store of binaries to a gRPC refusal.
-fn refused(error: io::Error) -> Status {
+pub(super) fn refused(error: io::Error) -> Status {
     match error.kind() {
         io::ErrorKind::NotFound => refuse(NO_PROGRAM, error.to_string()),
         io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData => {
@@ -430,14 +436,4 @@ pub(super) async fn next<T>(pieces: &mut Streaming<T>) -> Result<Option<T>, Stat
         Err(refuse("unavailable", "timed out waiting for data from the sender"))
     };
     or(pieces.message(), timeout).await
-}
-
-/// Decompresses one piece of a program.
-fn inflate(piece: &[u8]) -> Result<Vec<u8>, Status> {
-    let mut data = Vec::new();
-    let decoder = flate2::bufread::DeflateDecoder::new(piece);
-    match decoder.take(INFLATED_BYTES_MAX as u64 + 1).read_to_end(&mut data) {
-        Ok(..=INFLATED_BYTES_MAX) => Ok(data),
-        _ => Err(refuse("invalid", "a compressed piece of the binary is damaged or too large")),
-    }
 }

@@ -430,7 +430,7 @@ impl Peers {
     }
 
     /// Opens a new channel to a node. Uses a callback if the node accepts no incoming connections.
-    fn separate_channel(&self, node: NodeId, address: &str) -> Channel {
+    pub(crate) fn separate_channel(&self, node: NodeId, address: &str) -> Channel {
         self.channel_by_callback(node, address)
             .unwrap_or_else(|| self.channel(address, ExpectedServer::Node(node)))
     }

@@ -1,16 +1,29 @@
-//! Sends a `discod` binary to another node during an upgrade.
+//! Sends a `discod` binary to another node during an upgrade, and finds the servers that a device
+//! asks for one.
 
 use super::Peers;
-use crate::drivers::artifacts::OutgoingArtifact;
-use disco_model::base::ids::NodeId;
+use crate::drivers::{artifacts::OutgoingArtifact, programs::deflate};
+use disco_model::{base::ids::NodeId, query::ManagerAddress};
 use disco_os::helpers;
-use flate2::{Compression, write::DeflateEncoder};
+use disco_pki::ExpectedServer;
 use futures_lite::{Stream, StreamExt, stream};
-use proto::v1;
-use std::io::Write as _;
+use proto::{Channel, v1};
 use tonic::Status;
 
 impl Peers {
+    /// The channel on which the last report was sent. It usually leads to the leader.
+    pub(crate) fn last_report_channel(&self) -> Option<Channel> {
+        let last = self.0.report_channel.lock().expect("no code that holds this lock can panic");
+        last.as_ref().map(|(_, channel)| channel.clone())
+    }
+
+    /// Returns a channel for each address of `server`, which must prove that it is a manager.
+    pub(crate) async fn channels_to_manager(&self, server: &ManagerAddress) -> Vec<Channel> {
+        let addresses = self.resolve_seed(server).await;
+        let addresses = addresses.unwrap_or_else(|| vec![server.address.clone()]);
+        addresses.iter().map(|at| self.channel(at, ExpectedServer::Manager(None))).collect()
+    }
+
     /// Sends a program to a node. It is compressed, unless the node is of release 0.2.0 or earlier.
     ///
     /// # Errors
@@ -47,9 +60,4 @@ fn pieces_of(
         v1::ProgramPiece { data, is_deflated, ..Default::default() }
     });
     stream::once(first).chain(rest)
-}
-
-fn deflate(bytes: &[u8]) -> Vec<u8> {
-    let mut encoder = DeflateEncoder::new(Vec::new(), Compression::fast());
-    encoder.write_all(bytes).and_then(|()| encoder.finish()).expect("writing to memory cannot fail")
 }

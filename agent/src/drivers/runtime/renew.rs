@@ -16,6 +16,8 @@ use std::{
 /// The time limit for replacing the program. In this time, the runner test-runs the new program,
 /// and then the new program must find all tasks.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+/// Like `ANSWERS_WITHIN`, if the program is first copied on an SD card.
+const ADOPTS_WITHIN: Duration = Duration::from_secs(240);
 /// The time limit for a request that needs no disk access.
 const TELLS_WITHIN: Duration = Duration::from_secs(5);
 
@@ -57,8 +59,26 @@ pub async fn renew(
     }
 
     let path = env::current_exe()?.to_string_lossy().into_owned();
-    frame::send(&mut &stream, &Request::Renew { program: path }).await?;
-    match in_time(ANSWERS_WITHIN, frame::receive(&mut &stream)).await? {
+    request_renewal(&stream, &Request::Renew { program: path }, ANSWERS_WITHIN).await
+}
+
+/// Asks the runner of an installed device to switch to the daemon's stored program `digest`.
+///
+/// # Errors
+/// As [`renew`].
+pub(super) async fn adopt(socket: &Path, digest: &Digest) -> io::Result<RenewOutcome> {
+    let Some(stream) = connect(socket).await? else { return Ok(RenewOutcome::NoRunner) };
+    let request = Request::Adopt { sha256: digest.as_str().to_owned() };
+    request_renewal(&stream, &request, ADOPTS_WITHIN).await
+}
+
+async fn request_renewal(
+    mut stream: &Async<UnixStream>,
+    request: &Request,
+    time_limit: Duration,
+) -> io::Result<RenewOutcome> {
+    frame::send(&mut stream, request).await?;
+    match in_time(time_limit, frame::receive(&mut stream)).await? {
         Some(RenewResult::Done) => Ok(RenewOutcome::Now),
         Some(RenewResult::Refused(reason)) => Err(io::Error::other(reason)),
         None => Err(io::Error::new(

@@ -28,12 +28,16 @@ const WHILE_WAITING_FOR_ROOT: Duration = Duration::from_secs(60);
 const LINKS_FIRST: Duration = Duration::from_secs(10);
 /// How long to wait after the runner's renewal has failed.
 const AGAIN: Duration = Duration::from_secs(600);
+/// How often a device's runner is asked to take the program of one release.
+const ADOPTIONS_MAX: u32 = 3;
 
 pub struct Renewals {
     residents: smol::lock::Mutex<ResidentProcesses>,
     wake_channel: (Sender<()>, Receiver<()>),
     /// `None`: not known yet.
     old: Mutex<Option<Vec<OldProcess>>>,
+    /// On a device that runs the recorded release: that release's number.
+    confirmed_release: Mutex<Option<u64>>,
 }
 
 impl Renewals {
@@ -42,6 +46,7 @@ impl Renewals {
             residents: smol::lock::Mutex::new(residents),
             wake_channel: async_channel::bounded(1),
             old: Mutex::default(),
+            confirmed_release: Mutex::default(),
         }
     }
 
@@ -50,6 +55,15 @@ impl Renewals {
     pub(crate) fn wake(&self) {
         // If the channel is full, a wake-up is already pending.
         let _ = self.wake_channel.0.try_send(());
+    }
+
+    /// Lets the runner of a device take the daemon's program, although it belongs to root. Call this
+    /// when the leader has said that the daemon runs the program of the recorded `release`.
+    pub(crate) fn let_runner_adopt(&self, release: u64) {
+        let mut confirmed = self.confirmed_release.lock().unwrap_or_else(PoisonError::into_inner);
+        if confirmed.replace(release) != Some(release) {
+            self.wake();
+        }
     }
 
     /// Returns the helper processes that run another binary than the daemon, or `None` before the
@@ -73,7 +87,7 @@ impl Renewals {
         programs: ProgramStore,
         report: impl Fn(Vec<OldProcess>),
     ) {
-        let mut state = RunnerUpgradeState { waits_since: None, failure: None };
+        let mut state = RunnerUpgradeState::default();
         let mut woken_at = Instant::now();
         loop {
             let result = Box::pin(self.upgrade_helpers(&runner, &programs, &mut state)).await;
@@ -161,6 +175,11 @@ impl Renewals {
             return Ok(outdated);
         }
 
+        let release = *self.confirmed_release.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.release != release {
+            *state = RunnerUpgradeState { release, ..RunnerUpgradeState::default() };
+        }
+
         // Let `discod links` upgrade first, for a limited time. An older one does not repeat a
         // request that the runner drops while it replaces its binary.
         let mut waits_for_links = || {
@@ -168,15 +187,27 @@ impl Renewals {
                 && state.waits_since.get_or_insert_with(Instant::now).elapsed() < LINKS_FIRST
         };
         let cause = match &state.failure {
-            _ if runner.is_service() => OldProcessCause::NeedsRoot,
-            Some((cause, failed_at)) if failed_at.elapsed() < AGAIN => {
+            _ if runner.is_service() && release.is_none() => OldProcessCause::NeedsRoot,
+            Some((cause, failed_at))
+                if failed_at.elapsed() < AGAIN || state.failed_adoptions >= ADOPTIONS_MAX =>
+            {
                 OldProcessCause::Failed(cause.clone())
             }
             _ if !may_renew || waits_for_links() => OldProcessCause::Pending,
             _ => {
-                let Err(error) = renew::renew(runner.socket(), move || Ok(digest)).await else {
+                let renewed = if runner.is_service() {
+                    renew::adopt(runner.socket(), &digest).await
+                } else {
+                    renew::renew(runner.socket(), move || Ok(digest)).await
+                };
+                let Err(error) = renewed else {
+                    // The proxies get their binary from a runner that is a system service.
+                    if runner.is_service() {
+                        self.wake();
+                    }
                     return Ok(outdated);
                 };
+                state.failed_adoptions += u32::from(runner.is_service());
                 log::warn!(
                     "cannot upgrade the runner (the process that runs tasks), so it keeps its \
                      old binary: {error}"
@@ -207,7 +238,11 @@ fn recheck_delay(process: &OldProcess, is_on_trial: bool, woken_at: Instant) -> 
 }
 
 /// What one attempt to upgrade the runner must remember for the next attempt.
+#[derive(Default)]
 struct RunnerUpgradeState {
     waits_since: Option<Instant>,
     failure: Option<(String, Instant)>,
+    /// On a device: the release that the runner must get, and how often that has failed.
+    release: Option<u64>,
+    failed_adoptions: u32,
 }

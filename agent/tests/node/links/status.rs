@@ -35,6 +35,8 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         preference: None,
         certificate_status: Default::default(),
         label_limits: None,
+        token: None,
+        program: None,
         last_memory_kill: None,
         shutdown: None,
         machine_boot: None,

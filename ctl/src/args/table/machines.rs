@@ -93,6 +93,7 @@ pub enum TokenCommand {
         ttl_ms: u64,
         uses: u32,
         labels: Vec<String>,
+        yes: bool,
     },
     Ls {
         stale: bool,
@@ -527,10 +528,11 @@ terminates it. Services with volumes stop while their data moves.",
                 "labels of the nodes that join with it; for a KEY without a value, each node \
                  chooses the value (default: none)",
             ),
+            YES,
         ],
         summary: "create a join token, and show it once",
         about: "A new node needs a join token to enter the cluster. Copy the token when it is printed, because no command shows it
-again.",
+again. For a device, the command also prints what to run there. In a cloud, it asks to open port 5080 to all addresses.",
         parse: token_create,
     },
     Spec {
@@ -613,7 +615,13 @@ fn token_create(words: &ParsedArguments) -> Result<Command, Failure> {
         })?,
     };
     let labels = words.value("labels").map(labels).transpose()?.unwrap_or_default();
-    Ok(Command::Token(TokenCommand::Create { role, ttl_ms, uses, labels }))
+    Ok(Command::Token(TokenCommand::Create {
+        role,
+        ttl_ms,
+        uses,
+        labels,
+        yes: words.switch("yes"),
+    }))
 }
 
 fn node_set(words: &ParsedArguments) -> Result<Command, Failure> {
@@ -752,6 +760,7 @@ mod tests {
                     ttl_ms: 3_600_000,
                     uses: 1,
                     labels: vec![],
+                    yes: false,
                 }),
             ),
             (
@@ -761,6 +770,7 @@ mod tests {
                     ttl_ms: 604_800_000,
                     uses: 3,
                     labels: vec!["disk=ssd".into(), "zone".into()],
+                    yes: false,
                 }),
             ),
             (

@@ -330,6 +330,7 @@ async fn remove(
     if is_device && let Some(advice) = replacement::advice_after_removal(&status, node) {
         session.out.say(advice);
     }
+    super::token::warn_if_valid(&mut session, node).await;
 
     // A node with a member number was in the Raft group, and so had the cluster's keys.
     let key_advice = if node.member == 0 {

@@ -2,24 +2,31 @@
 
 use crate::{
     args::table::TokenCommand,
-    cluster::client::mismatched,
+    cluster::client::{CallError, Client, ManagerList, mismatched},
     commands::session::ClusterSession,
+    provider,
     render::json,
     terminal::{
         message::{Exit, Failure, FailureContext as _},
         out::now_ms,
         table::Table,
-        text::age,
+        text::{age, plain},
     },
 };
-use disco_model::cluster::node::Role;
+use disco_model::{
+    base::shell,
+    cluster::{
+        node::{PORT, Role},
+        seeds::is_list,
+    },
+};
 use disco_pki::JoinToken;
 use proto::v1::{self, read_reply, read_request, write_reply, write_request};
 
 pub async fn run(session: ClusterSession, command: TokenCommand) -> Result<Exit, Failure> {
     match command {
-        TokenCommand::Create { role, ttl_ms, uses, labels } => {
-            create(session, role, ttl_ms, uses, labels).await
+        TokenCommand::Create { role, ttl_ms, uses, labels, yes } => {
+            create(session, role, ttl_ms, uses, labels, yes).await
         }
         TokenCommand::Ls { stale } => list(session, stale).await,
         TokenCommand::Rotate(id) => rotate(session, id).await,
@@ -36,8 +43,16 @@ async fn create(
     ttl_ms: u64,
     uses: u32,
     labels: Vec<String>,
+    yes: bool,
 ) -> Result<Exit, Failure> {
     let what = "cannot create a token";
+    let mut server = None;
+    if role == Role::Device {
+        let status = session.client.status(false).await.context(what)?;
+        provider::open_to_devices(&session.context, session.out, yes, &status).await?;
+        server = Some(server_for_devices(&status));
+    }
+    let open_labels = Vec::from_iter(labels.iter().filter(|it| !it.contains('=')).cloned());
     let op = write_request::Op::TokenCreate(v1::TokenCreate {
         role: role.as_str().into(),
         ttl_ms,
@@ -49,8 +64,15 @@ async fn create(
     let Some(write_reply::Result::TokenCreated(created)) = reply.result else {
         return Err(mismatched().failure(what));
     };
+    let install = server.map(|server| {
+        format!("sudo discod install --server {} --token {}", shell::word(&server), created.token)
+    });
     if session.out.json {
-        session.out.document(&shown(&created))?;
+        let mut document = shown(&created);
+        if let Some(install) = install {
+            document["install"] = install.into();
+        }
+        session.out.document(&document)?;
     } else {
         let times = if uses == 1 { "once".to_owned() } else { format!("{uses} times") };
         session.out.say(format!(
@@ -59,9 +81,62 @@ async fn create(
             role.as_str(),
             age(ttl_ms, 0)
         ));
+        if let Some(install) = install {
+            session.out.say("run this on the device, or add --root FOLDER for a mounted SD card:");
+            // `say` would hide the token.
+            session.out.ask(format!("  {}\n", plain(&install)));
+            if !open_labels.is_empty() {
+                let labels = Vec::from_iter(open_labels.iter().map(|key| format!("{key}=VALUE")));
+                session.out.say(format!("to set its labels, add --labels {}", labels.join(",")));
+            }
+        }
         session.out.data(created.token + "\n")?;
     }
     Ok(Exit::Done)
+}
+
+/// Returns the name or address at which a device can reach the cluster. A DNS name is best, because it
+/// survives a move of the server. In a cloud, the nodes' own addresses are private.
+fn server_for_devices(status: &v1::Status) -> String {
+    let leader = status.leader.as_ref();
+    let address = (status.seeds.clone().filter(|seed| !seed.is_empty() && !is_list(seed)))
+        .or_else(|| status.public_address.clone())
+        .or_else(|| status.public_node_addresses.get(leader?).cloned())
+        .or_else(|| ManagerList::of(status).addresses.into_iter().next())
+        .unwrap_or_else(|| "SERVER".into());
+    address.strip_suffix(&format!(":{PORT}")).unwrap_or(&address).to_owned()
+}
+
+/// Lists the cluster's join tokens.
+pub(super) async fn all(client: &mut Client, stale: bool) -> Result<Vec<v1::TokenInfo>, CallError> {
+    match client.read(stale, read_request::Query::Tokens(v1::TokenList {})).await? {
+        read_reply::Result::Tokens(v1::Tokens { tokens }) => Ok(tokens),
+        _ => Err(mismatched()),
+    }
+}
+
+/// Whether the token can still admit a node.
+pub(super) fn is_valid(token: &v1::TokenInfo, now_ms: u64) -> bool {
+    token.uses_left > 0 && token.expires_ms > now_ms
+}
+
+/// Says whether the token with which a removed `device` has joined is still valid. The device has
+/// deleted it, but a thief can still read it from flash memory.
+pub(super) async fn warn_if_valid(session: &mut ClusterSession, device: &v1::Node) {
+    if device.token.is_empty() {
+        return;
+    }
+    let (id, name) = (plain(&device.token), plain(&device.name));
+    let now = now_ms();
+    let revoke = format!("revoke it with `disco token revoke {id}`");
+    session.out.say(match all(&mut session.client, false).await {
+        Ok(tokens) if tokens.iter().any(|it| it.id == device.token && is_valid(it, now)) => format!(
+            "warning: {name} has joined with token {id}, which is still valid and can be read from \
+             its disk; {revoke}, which also stops the cards that have not joined yet"
+        ),
+        Ok(_) => format!("{name} has joined with token {id}, which is no longer valid"),
+        Err(_) => format!("warning: the token {id} of {name} may still be valid; {revoke}"),
+    });
 }
 
 /// Builds the output for `--json`. It contains the token and a fetch pass. The fetch pass is a
@@ -74,14 +149,7 @@ fn shown(created: &v1::TokenCreated) -> serde_json::Value {
 /// Runs `disco token ls`: lists the join tokens by id, without their secrets.
 async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure> {
     let what = "cannot list the tokens";
-    let answer = session
-        .client
-        .read(stale, read_request::Query::Tokens(v1::TokenList {}))
-        .await
-        .context(what)?;
-    let read_reply::Result::Tokens(v1::Tokens { tokens }) = answer else {
-        return Err(mismatched().failure(what));
-    };
+    let tokens = all(&mut session.client, stale).await.context(what)?;
     if session.out.json {
         session.out.document(&tokens.iter().map(json::token).collect())?;
         return Ok(Exit::Done);
@@ -104,14 +172,7 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
 /// Creates a token with the same permissions as an old one, then revokes the old one.
 async fn rotate(mut session: ClusterSession, id: String) -> Result<Exit, Failure> {
     let what = format!("cannot rotate token `{id}`");
-    let answer = session
-        .client
-        .read(false, read_request::Query::Tokens(v1::TokenList {}))
-        .await
-        .context(&what)?;
-    let read_reply::Result::Tokens(v1::Tokens { tokens }) = answer else {
-        return Err(mismatched().failure(what));
-    };
+    let tokens = all(&mut session.client, false).await.context(&what)?;
     let Some(old) = tokens.into_iter().find(|token| token.id == id) else {
         return Err(Failure::negative(format!("there is no token `{id}`"))
             .hint("`disco token ls` lists them"));

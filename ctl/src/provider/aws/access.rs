@@ -27,6 +27,9 @@ const RULES_QUOTA: usize = 60;
 /// From this many rules on, `disco` offers to remove some. The rest of the quota is needed for port
 /// 22 and the ports of public services.
 const RULES_MANY: usize = 50;
+const EVERYBODY: [&str; 2] = ["0.0.0.0/0", "::/0"];
+/// The origin of the rules for devices, which `allow` does not close.
+const FOR_DEVICES: &str = "for devices";
 const MAKE_ROOM: &str = "`disco bootstrap` on a terminal, without --yes, offers to remove Disco's \
     own rules; remove others with `aws ec2 revoke-security-group-ingress`";
 
@@ -54,6 +57,28 @@ fn close(
     aws.close_port(group, ranges).map_err(failed(error_title))?;
     report(project, "closed", ranges);
     Ok(())
+}
+
+/// Whether no rule lets all addresses reach the nodes' port.
+pub(super) fn is_closed_to_devices(context: &Context) -> Result<bool, Failure> {
+    let Some((aws, record)) = of_folder(context)? else { return Ok(false) };
+    let Some(group) = record.parameters.get(parameter::GROUP) else { return Ok(false) };
+    let admitted = read_access(&aws, group)?.unwrap_or_default().admitted;
+    // Disco's other rules do not count, because a change of `allow` closes them.
+    let stays = |origin: Option<&str>| origin.is_none_or(|origin| origin == FOR_DEVICES);
+    Ok(!admitted.iter().any(|rule| rule.source == EVERYBODY[0] && stays(rule.origin.as_deref())))
+}
+
+pub(super) fn open_to_devices(context: &Context) -> Result<(), Failure> {
+    let Some((aws, record)) = of_folder(context)? else { return Ok(()) };
+    let Some(group) = record.parameters.get(parameter::GROUP) else { return Ok(()) };
+    let what = format!("cannot open port {PORT} for devices");
+    // An existing rule would keep its description, so replace those that `allow` has made.
+    let admitted = read_access(&aws, group)?.unwrap_or_default().admitted.into_iter();
+    let replaced = admitted.filter(|it| it.origin.is_some() && EVERYBODY.contains(&&*it.source));
+    let replaced = Vec::from_iter(replaced.map(|rule| rule.source));
+    aws.close_port(group, &replaced).map_err(failed(what.clone()))?;
+    aws.open_port(group, &EVERYBODY.map(String::from), FOR_DEVICES).map_err(failed(what))
 }
 
 fn read_access(aws: &AwsProvider, group: &str) -> Result<Option<PortAccess>, Failure> {
@@ -95,7 +120,13 @@ fn changes(
 
     // Sort the currently open ranges by whether Disco may close them.
     let (mut removable, mut unmanaged) = (Vec::new(), Vec::new());
+    let mut for_devices = Vec::new();
     for rule in access.admitted {
+        if rule.origin.as_deref() == Some(FOR_DEVICES) {
+            for_devices.push(rule.source.clone());
+            unmanaged.push(rule.source);
+            continue;
+        }
         // `origin` is the mark, which says who added the rule, and when.
         let is_marked_by_disco = rule.origin.is_some();
         let was_removed_from_allow = has_range(&record.former_allow, &rule.source);
@@ -106,6 +137,7 @@ fn changes(
         }
     }
     let mut changes = AccessChanges::new(&allowed_ranges(aws, record)?, &removable, &unmanaged)?;
+    changes.unmanaged.retain(|range| !for_devices.contains(range));
     // The user gets a warning about `unmanaged`: open ranges that `allow` does not list and that
     // Disco may not close. Without `allow`, there is nothing to warn about.
     if !has_allow {
@@ -204,7 +236,7 @@ async fn ask_for_unused(
         access.ipv4_rule_count
     ));
     let (mut disco_ranges, mut unmarked) = (Vec::new(), Vec::new());
-    for rule in &access.admitted {
+    for rule in access.admitted.iter().filter(|it| it.origin.as_deref() != Some(FOR_DEVICES)) {
         let Some(origin) = &rule.origin else {
             unmarked.push(rule.source.as_str());
             continue;

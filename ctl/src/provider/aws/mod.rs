@@ -304,6 +304,14 @@ impl ProviderBackend for Aws {
         changes::repair(context, status)
     }
 
+    fn is_closed_to_devices(&self, context: &Context) -> Result<bool, Failure> {
+        access::is_closed_to_devices(context)
+    }
+
+    fn open_to_devices(&self, context: &Context) -> Result<(), Failure> {
+        access::open_to_devices(context)
+    }
+
     fn port_changes(
         &self,
         context: &Context,

@@ -74,6 +74,8 @@ pub struct CloudRecord {
     /// Whether `callers` may also reach port 22. This is set before the port is opened, and cleared
     /// after it is closed, so that a later run closes the port after an interruption.
     pub has_ssh: bool,
+    /// Whether everybody may reach the nodes' port, because the cluster has devices.
+    pub is_open_to_devices: bool,
     /// The ports that are open to everybody, each with whether it is for UDP.
     pub ports: Vec<(u16, bool)>,
     /// `disco destroy` has ended every machine.
@@ -332,11 +334,12 @@ impl Cloud {
             }
             rule
         };
-        let admin = record.admin_ports().map(|port| rule(port.into(), json!(record.callers)));
-        let public = limits
-            .rules_for(&ports)
-            .into_iter()
-            .map(|range| rule(range, json!(["0.0.0.0/0", "::/0"])));
+        let everybody = || json!(["0.0.0.0/0", "::/0"]);
+        let admin = record.admin_ports().map(|open| {
+            let is_for_devices = record.is_open_to_devices && open.port != SSH;
+            rule(open.into(), if is_for_devices { everybody() } else { json!(record.callers) })
+        });
+        let public = limits.rules_for(&ports).into_iter().map(|range| rule(range, everybody()));
 
         let rules = admin.chain(public).collect();
         match self.call::<Value>("set_firewall", vec![rules], "set the rules of the firewall") {

@@ -165,7 +165,7 @@ impl ProviderBackend for Script {
         let has_allow = !new_record.given.allow.is_empty();
         let cloud = Cloud::new(&new_record, old_cloud.cluster);
         let uses_allow = has_allow || had_allow;
-        if !uses_allow || !cloud.has("set_firewall")? {
+        if !uses_allow || new_record.is_open_to_devices || !cloud.has("set_firewall")? {
             return Ok(AccessChanges::default());
         }
 
@@ -173,6 +173,17 @@ impl ProviderBackend for Script {
         // Disco may close all of them, so the list of ranges that it must leave alone is empty.
         let open_ranges = &new_record.callers;
         AccessChanges::new(&cloud.allowed_ranges(&new_record)?, open_ranges, &[])
+    }
+
+    fn is_closed_to_devices(&self, context: &Context) -> Result<bool, Failure> {
+        let Some((cloud, record)) = Cloud::of_folder(context)? else { return Ok(false) };
+        Ok(!record.is_open_to_devices && cloud.has("set_firewall")?)
+    }
+
+    fn open_to_devices(&self, context: &Context) -> Result<(), Failure> {
+        let Some((cloud, record)) = Cloud::of_folder(context)? else { return Ok(()) };
+        cloud.set_firewall(&CloudRecord { is_open_to_devices: true, ..record })?;
+        CloudRecord::change(context, |record| record.is_open_to_devices = true).map(drop)
     }
 
     fn close_access(&self, project: &mut Project, ranges: &[String]) -> Result<(), Failure> {

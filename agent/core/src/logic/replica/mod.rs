@@ -9,6 +9,7 @@ mod applied_log;
 mod batches;
 mod cluster;
 mod config;
+mod devices;
 mod heartbeat;
 mod leader;
 mod machines;

@@ -69,6 +69,7 @@ impl ReportRateLimits {
             | Command::NodeHostname { node, .. }
             | Command::NodeShutdown { node, .. }
             | Command::NodeBoot { node, .. }
+            | Command::DeviceProgram { node, .. }
             | Command::NodeArchitecture { node, .. }
             | Command::Volume(VolumeChange::Zone { node, .. })
             | Command::NodeDiffered { node, .. }

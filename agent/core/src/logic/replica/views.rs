@@ -133,6 +133,7 @@ impl Replica {
         }
         status.notes.extend(self.with_plan_input(plan::absent_device_notes).unwrap_or_default());
         status.notes.extend(self.with_plan_input(plan::upgrade_note).flatten());
+        status.notes.extend(self.state.failed_upgrades_note());
         status.notes.extend(self.with_plan_input(plan::users_note).flatten());
         status.notes.extend(self.with_plan_input(plan::load_notes).unwrap_or_default());
         status.notes.extend(self.with_plan_input(plan::mirrors::notes).unwrap_or_default());

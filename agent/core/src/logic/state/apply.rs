@@ -331,6 +331,10 @@ impl State {
             Command::NodeDocker { node, docker } => self.node_docker(node, docker),
             Command::ImageRemove(name) => self.image_remove(&name),
             Command::StateCheck => CommandOutcome::Done,
+            Command::DeviceRelease { programs, within_s, returns } => {
+                self.record_device_release(index, programs, within_s, returns)
+            }
+            Command::DeviceProgram { node, program } => self.record_device_program(node, program),
             Command::NodeVisitors { node, trouble } => self.record_ingress_problem(node, trouble),
             Command::NodeDiffered { node, had_writes } => self.record_divergence(node, had_writes),
             Command::Piece { .. } => {

@@ -226,6 +226,9 @@ pub struct State {
     /// The node that a user is replacing, until the number of nodes is set again (kind 13).
     #[n(83)]
     pub replaced_node: Option<NodeId>,
+    /// The programs that devices must run (kind 14); `None` until the first `disco upgrade`.
+    #[n(95)]
+    pub device_release: Option<Box<disco_model::cluster::device_release::DeviceRelease>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -41,6 +41,7 @@ const ADMINS_MAY: &[&str] = &[
     "ServiceRun",
     "CaAdvance",
     "StateCheck",
+    "DeviceRelease",
     "Volume Remove",
     "Volume Restore",
     "Volume Import",

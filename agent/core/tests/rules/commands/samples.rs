@@ -144,6 +144,8 @@ samples! {
     NodeOffer: [Command::NodeOffer { node: NodeId(1), offer: offer(None).into() }, Command::NodeOffer { node: NodeId(1), offer: offer(Some(MirrorSupport::Ready)).into() }],
     NodeShutdown: [Command::NodeShutdown { node: NodeId(1), boot: Some(7) }],
     NodeBoot: [Command::NodeBoot { node: NodeId(1), boot: MachineBoot { id: 7, follows_shutdown: Some(true) } }],
+    DeviceRelease: [Command::DeviceRelease { programs: [("aarch64".into(), "ab".repeat(32))].into(), within_s: 90, returns: true }],
+    DeviceProgram: [Command::DeviceProgram { node: NodeId(1), program: disco_model::cluster::device_release::DeviceProgram { sha256: "ab".repeat(32), version: "0.4.0".into(), architecture: "aarch64".into(), failure: Some("it has crashed".into()), is_behind: true }.into() }],
     ServiceRerun: [Command::ServiceRerun("web".into())],
     NodeHostname: [Command::NodeHostname { node: NodeId(1), name: "db1".into() }],
     NodePaths: [Command::NodePaths { node: NodeId(1), paths: [("/mnt".into(), disco_model::volumes::host_paths::PathContent { has_files: true, is_shared: true })].into() }],

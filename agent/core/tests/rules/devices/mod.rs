@@ -7,6 +7,7 @@ mod network;
 mod placement;
 mod reports;
 mod volumes;
+mod upgrades;
 
 use crate::support::cluster::Cluster;
 use disco_model::{

@@ -61,6 +61,8 @@ pub fn node(id: u64, state: NodeState, member: Option<u64>) -> NodeRecord {
         preference: None,
         certificate_status: Default::default(),
         label_limits: None,
+        token: None,
+        program: None,
         last_memory_kill: None,
         shutdown: None,
         machine_boot: None,

@@ -3,6 +3,7 @@
 
 mod admins;
 pub(crate) mod before_join;
+pub(super) mod device_upgrade;
 pub(super) mod disco;
 pub(crate) mod health;
 pub(super) mod join;

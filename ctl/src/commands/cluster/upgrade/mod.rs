@@ -3,6 +3,7 @@
 //! Each node runs the new binary on trial. Unless this command confirms that the binary works, the
 //! node returns to its old one by itself.
 
+mod devices;
 pub(in crate::commands) mod node;
 mod residents;
 mod runner;
@@ -93,12 +94,20 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
     if !args.back {
         programs.update_launch_parameters(&mut session).await?;
     }
-    runner::renew(&mut session, &progress, runner_programs).await?;
     reached_nodes.retain(|node| !skipped.contains(&node.name));
+    let servers = (&status, &reached_nodes[..]);
+    let has_devices =
+        devices::record_release(&mut session, &progress, &mut programs, servers, &args).await;
+    runner::renew(&mut session, &progress, runner_programs).await?;
+    let has_devices = has_devices?;
     residents::await_renewal(&mut session.client, &progress, &reached_nodes).await;
 
     report_omitted_nodes(&status, &progress, &skipped)?;
-    let message = success_message(replaced_count + trials_ended, &args);
+    let noun = if has_devices { "server" } else { "node" };
+    let mut message = success_message(replaced_count + trials_ended, noun, &args);
+    if has_devices {
+        message += "; the devices follow by themselves, and `disco node ls` shows which are behind";
+    }
     if !args.back {
         // Warn about ports that will be exposed on all addresses once the upgrade is finished.
         name_opened_ports(&mut session).await;
@@ -237,7 +246,7 @@ fn report_omitted_nodes(
     let lost: Vec<&str> = status
         .nodes
         .iter()
-        .filter(|node| node.is(NodeState::Lost))
+        .filter(|node| node.is(NodeState::Lost) && is_server(node))
         .map(|node| node.name.as_str())
         .collect();
     if !lost.is_empty() {
@@ -259,21 +268,23 @@ fn report_omitted_nodes(
 }
 
 /// Returns the final message of an upgrade that has changed the binary of `node_count` nodes.
-fn success_message(node_count: usize, args: &UpgradeArgs) -> String {
+/// `noun` is what to call one of them.
+fn success_message(node_count: usize, noun: &str, args: &UpgradeArgs) -> String {
     match (node_count, args.back) {
         // This is no error, because a script may repeat a rollback that has already succeeded.
-        (0, true) => "nothing was changed: no reachable node has a previous binary".to_owned(),
-        (0, false) => "every node already has this binary".to_owned(),
-        (1, true) => "1 node runs the previous binary again".to_owned(),
+        (0, true) => format!("nothing was changed: no reachable {noun} has a previous binary"),
+        (0, false) => format!("every {noun} already has this binary"),
+        (1, true) => format!("1 {noun} runs the previous binary again"),
         (1, false) => {
-            "1 node runs the new binary; until the upgrade is finished, you can return with `disco \
-             upgrade --back`"
-                .to_owned()
+            format!(
+                "1 {noun} runs the new binary; until the upgrade is finished, you can return with \
+                 `disco upgrade --back`"
+            )
         }
-        (count, true) => format!("{count} nodes run the previous binary again"),
+        (count, true) => format!("{count} {noun}s run the previous binary again"),
         (count, false) => {
             format!(
-                "{count} nodes run the new binary; until the upgrade is finished, you can return \
+                "{count} {noun}s run the new binary; until the upgrade is finished, you can return \
                  with `disco upgrade --back`"
             )
         }
@@ -323,9 +334,14 @@ pub async fn finish(mut session: ClusterSession, yes: bool) -> Result<Exit, Fail
     session.changed(&reply, "the upgrade is finished")
 }
 
-/// The nodes that can be upgraded now: workers, then managers, then the leader.
+fn is_server(node: &v1::Node) -> bool {
+    node.role != disco_model::cluster::node::Role::Device.as_str()
+}
+
+/// The servers that can be upgraded now: workers, then managers, then the leader.
 fn in_order(status: &v1::Status) -> Vec<&v1::Node> {
-    let mut nodes: Vec<&v1::Node> = status.nodes.iter().filter(|node| node.is_alive()).collect();
+    let mut nodes: Vec<&v1::Node> =
+        status.nodes.iter().filter(|node| node.is_alive() && is_server(node)).collect();
     nodes.sort_by_key(|node| (node.leader, node.role == "manager"));
     nodes
 }
@@ -403,6 +419,7 @@ mod tests {
             node("n4", "worker", "draining", false),
             node("n5", "worker", "joining", false),
             node("n6", "worker", "unreachable", false),
+            node("shop7", "device", "ready", false),
         ];
         let status = v1::Status { nodes, ..Default::default() };
         let order: Vec<&str> = in_order(&status).iter().map(|node| node.name.as_str()).collect();

@@ -201,6 +201,17 @@ async fn start_trial(
     reply.map(drop).with_context(|| format!("{} does not accept the binary", node.name))
 }
 
+/// Makes a manager store the `target` program for devices.
+pub(super) async fn store_on(
+    client: &mut Client,
+    manager: &v1::Node,
+    target: &Target,
+) -> Result<(), Failure> {
+    send_missing(client, manager, target).await?;
+    let kept = ask(client, manager, "keep", &target.sha256).await;
+    kept.map(drop).with_context(|| format!("{} cannot store the devices' binary", manager.name))
+}
+
 /// Sends the program to the manager that `client` is connected to, unless that manager already has
 /// it. Returns whether the program was missing.
 async fn send_missing(

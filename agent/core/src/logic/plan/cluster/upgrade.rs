@@ -71,11 +71,8 @@ pub(super) fn is_outdated(state: &State, node: &NodeRecord) -> bool {
 /// Adds a problem for each node that has missed an upgrade, for example because the node was lost
 /// at the time the upgrade was finished.
 pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
-    for node in input
-        .state
-        .nodes
-        .values()
-        .filter(|node| input.is_alive(node) && is_outdated(input.state, node))
+    for node in
+        input.state.servers().filter(|node| input.is_alive(node) && is_outdated(input.state, node))
     {
         problems.push(Problem::NodeOutdated { node: node.name.clone() });
     }
@@ -113,12 +110,12 @@ pub(crate) fn note(input: &PlanInput) -> Option<String> {
     ))
 }
 
-/// Returns the nodes whose release matters for an upgrade: all but the lost ones outside the Raft
-/// `group`.
+/// Returns the nodes whose release matters for an upgrade: the servers, except the lost ones outside
+/// the Raft `group`. Devices never read the log, and catch up by themselves.
 fn relevant_nodes<'a>(
     state: &'a State,
     group: &Membership,
 ) -> impl Iterator<Item = &'a NodeRecord> {
     let in_group = |node: &NodeRecord| node.member.is_some_and(|member| group.contains(member));
-    state.nodes.values().filter(move |node| node.state != NodeState::Lost || in_group(node))
+    state.servers().filter(move |node| node.state != NodeState::Lost || in_group(node))
 }

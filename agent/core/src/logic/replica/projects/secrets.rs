@@ -43,6 +43,7 @@ impl Replica {
             next_images,
             upcoming_images: self.upcoming_images(node),
             shutdown: self.state.shutdown_order(node),
+            release: self.state.release_number_for(node),
             ..NodeOrders::default()
         }
     }

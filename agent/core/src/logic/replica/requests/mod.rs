@@ -180,6 +180,10 @@ impl Replica {
                 self.handle_project_fingerprints(ticket)
             }
             (Request::MovedStacks, Principal::Admin) => self.handle_moved_stacks(ticket),
+            (Request::ProgramStock, Principal::Admin) => self.handle_program_stock(ticket),
+            (Request::DeviceProgram { report, server_program }, Principal::Node(node)) => {
+                self.handle_device_program(ticket, *node, &report, &server_program)
+            }
             (Request::Join { token, node }, _) => self.handle_join(ticket, &token, node),
             (Request::Invited { token, node }, _) => self.handle_invited(ticket, &token, node),
             (Request::Fetch { token }, _) => self.handle_fetch(ticket, &token),

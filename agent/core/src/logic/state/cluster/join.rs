@@ -58,6 +58,8 @@ pub(in crate::logic::state) fn new_node_record(
         certificate_status: CertificateStatus::default(),
         leaving: false,
         label_limits: None,
+        token: None,
+        program: None,
         last_memory_kill: None,
         shutdown: None,
         machine_boot: None,
@@ -131,7 +133,10 @@ impl State {
         if let Some(existing) = self.nodes.get(&joiner.id) {
             return answer_repeated_join(existing, &joiner);
         }
-        if let Err(refused) = self.check_can_add_node(&joiner) {
+        if let Err(refused) = self.check_requested_role(credential, &mut joiner) {
+            return refused;
+        }
+        if let Err(refused) = self.check_can_add_node(&joiner, credential) {
             return refused;
         }
         if let Err(reason) = self.check_description_for_role(credential, &joiner) {
@@ -167,8 +172,12 @@ impl State {
         CommandOutcome::Joined { node: id, stamp_ms: self.stamp_ms }
     }
 
-    /// Checks that the cluster can take this new node, whatever its credential is.
-    fn check_can_add_node(&self, joiner: &JoiningNode) -> Result<(), CommandOutcome> {
+    /// Checks that the cluster can take this new node. Does not check that `credential` is valid.
+    fn check_can_add_node(
+        &self,
+        joiner: &JoiningNode,
+        credential: &JoinCredential,
+    ) -> Result<(), CommandOutcome> {
         if self.removed.contains(&joiner.id) {
             let reason = format!(
                 "node {} was removed from the cluster; to join as a new one, delete its data dir",
@@ -183,9 +192,11 @@ impl State {
         if self.nodes.len() >= max {
             return Err(CommandOutcome::because(RefusalReason::TooManyNodes { max }));
         }
-        // Both numbers are versions of the Raft log's format.
-        let can_read_log = joiner.newest_known_kind >= self.kinds_in_use;
-        if !can_read_log {
+        // These numbers are versions of the Raft log's format. A device never reads the log, and
+        // upgrades itself once it has joined.
+        let needed =
+            if self.enrols_devices(credential) { kinds::DEVICES } else { self.kinds_in_use };
+        if joiner.newest_known_kind < needed {
             let reason = format!(
                 "this build understands commands up to {}, the cluster uses {}",
                 joiner.newest_known_kind, self.kinds_in_use
@@ -209,6 +220,9 @@ impl State {
             // Two different releases added the two rules below. `allows` turns each rule on once
             // the whole cluster has been upgraded to its release.
             JoinCredential::Token(token_id) => {
+                if node.is_device() {
+                    node.token = Some(token_id.clone());
+                }
                 // The joining node may claim to run on a certain machine. A join token does not
                 // prove that, so discard the claim.
                 if self.allows(kinds::TOKEN_LIMITS) {

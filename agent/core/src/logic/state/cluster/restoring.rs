@@ -89,6 +89,7 @@ impl State {
             // the images again.
             ca: _, epoch: _, desired_nodes: _, nodes: _, removed: _, next_member: _, instances: _, next_ordinal: _, launches: _, tokens: _,
             retiring: _,
+            device_release: _,
             clients: _, events: _, next_event: _, stamp_ms: _, destroying: _, has_too_few_nodes: _, rotation: _, ca_version: _, launch: _,
             kinds_allowed: _, admins: _, images, noticed: _, origin: _, pieces: _, lineage: _, lost_before: _, addresses: _,
         } = backup.state;

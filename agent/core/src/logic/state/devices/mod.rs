@@ -7,6 +7,8 @@ mod network;
 mod placement;
 pub(super) mod problems;
 mod volumes;
+mod enrolment;
+mod release;
 
 use crate::logic::state::State;
 use disco_model::{base::ids::NodeId, cluster::node::NodeRecord};

@@ -1,0 +1,3 @@
+//! What a node does for devices, or as a device.
+
+mod upgrades;

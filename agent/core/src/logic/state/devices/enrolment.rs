@@ -1,0 +1,43 @@
+//! Checks the join request of a machine that `discod install` has made a device.
+
+use crate::logic::{
+    kinds,
+    state::{State, apply::CommandOutcome},
+};
+use disco_model::{
+    cluster::{
+        node::{ROLE_LABEL, Role},
+        token::JoinCredential,
+    },
+    command::JoiningNode,
+};
+
+impl State {
+    /// Whether `credential` is a token for devices.
+    pub(in crate::logic::state) fn enrols_devices(&self, credential: &JoinCredential) -> bool {
+        let JoinCredential::Token(id) = credential else { return false };
+        self.tokens.get(id).is_some_and(|token| token.role == Role::Device)
+    }
+
+    /// Refuses a `joiner` that asks to be a device, by the label `disco.role=device`, but has a token
+    /// for servers. With that token, a computer in a shop could get the cluster's keys.
+    ///
+    /// Otherwise takes the label out of the request, because the token need not allow it.
+    pub(in crate::logic::state) fn check_requested_role(
+        &self,
+        credential: &JoinCredential,
+        joiner: &mut JoiningNode,
+    ) -> Result<(), CommandOutcome> {
+        let role = joiner.labels.get(ROLE_LABEL).map(String::as_str);
+        if !self.allows(kinds::DEVICES) || role != Some(Role::Device.as_str()) {
+            return Ok(());
+        }
+        if !self.enrols_devices(credential) {
+            let reason = "the token is not for devices: make one with `disco token create --role \
+                          device`";
+            return Err(CommandOutcome::refused("invalid", reason.into()));
+        }
+        joiner.labels.remove(ROLE_LABEL);
+        Ok(())
+    }
+}
