@@ -164,10 +164,10 @@ impl MainLoop {
             // The leader has answered this node's status report with instructions ("orders").
             // Record the time, because a worker counts as healthy only while these keep coming. An
             // answer that lists no managers only points to another node, and does not count.
-            Input::ReportAnswered { leader: Some(_), managers, orders, .. }
+            Input::ReportAnswered { leader: Some((_, address)), managers, orders, .. }
                 if !managers.is_empty() =>
             {
-                self.api.release_news.note(orders);
+                self.api.release_news.note(address, orders);
                 self.api.last_orders.note();
             }
             // These tasks were started by the previous daemon. Each may have a Unix socket for the

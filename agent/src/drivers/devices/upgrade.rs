@@ -45,7 +45,7 @@ const SOON: Duration = Duration::from_secs(2);
 /// The pause after a failure doubles from `SOON` up to this.
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// The pause at rest. Orders announce a new release at once, but an old device may fail to read them.
-const AT_REST: Duration = Duration::from_secs(3600);
+const AT_REST: Duration = Duration::from_secs(6 * 3600);
 /// A trial that cannot be confirmed is given up this long before its alarm, to record the reason.
 const BEFORE_ALARM: Duration = Duration::from_secs(5);
 
@@ -59,20 +59,28 @@ pub(crate) struct ReleaseNews {
 #[derive(Default)]
 struct Orders {
     first_at: Option<Instant>,
+    /// The address of the leader that has sent them.
+    leader: Option<String>,
     release: Option<u64>,
     /// The last request has reached no server, so the next orders mean that the device is back.
     is_cut_off: bool,
 }
 
 impl ReleaseNews {
-    /// Makes the device ask for its program if these `orders` give it a reason to.
-    pub(crate) fn note(&self, orders: &NodeOrders) {
+    /// Makes the device ask for its program if these `orders`, from the address `leader`, give it
+    /// a reason to.
+    pub(crate) fn note(&self, leader: &str, orders: &NodeOrders) {
         let mut known = self.orders();
         if known.first_at.is_none() || known.release != orders.release || known.is_cut_off {
             self.wake.wake();
         }
         let first_at = known.first_at.or_else(|| Some(Instant::now()));
-        *known = Orders { first_at, release: orders.release, is_cut_off: false };
+        *known = Orders {
+            first_at,
+            leader: Some(leader.into()),
+            release: orders.release,
+            is_cut_off: false,
+        };
     }
 
     fn orders(&self) -> MutexGuard<'_, Orders> {
@@ -86,7 +94,7 @@ pub(crate) struct DeviceUpgrade {
     pub replica: ReplicaHandle,
     pub programs: ProgramStore,
     pub renewals: Arc<Renewals>,
-    /// Where the leader may be, if it does not answer where the reports go.
+    /// Where the leader may be, if no orders have come from it.
     pub servers: Vec<ManagerAddress>,
 }
 
@@ -204,10 +212,9 @@ impl DeviceUpgrade {
         check: v1::DeviceCheck,
     ) -> Result<(Channel, v1::DeviceCheckReply), Status> {
         let mut failure = Status::unavailable("no server is known");
-        let mut channels = Vec::from_iter(self.peers.last_report_channel());
-        let mut servers = self.servers.iter();
-        loop {
-            for channel in channels {
+        let leader = self.news.orders().leader.clone().map(ManagerAddress::unknown);
+        for server in leader.iter().chain(&self.servers) {
+            for channel in self.peers.channels_to_manager(server).await {
                 match channel.device_upgrade_client().check(check.clone()).await {
                     Ok(reply) => return Ok((channel, reply.into_inner())),
                     // A refusal says more than a failure to connect.
@@ -216,9 +223,8 @@ impl DeviceUpgrade {
                     Err(status) => failure = status,
                 }
             }
-            let Some(server) = servers.next() else { return Err(failure) };
-            channels = self.peers.channels_to_manager(server).await;
         }
+        Err(failure)
     }
 
     /// Decides, once, whether a trial that has ended unconfirmed counts as a failure of its release.

@@ -11,12 +11,6 @@ use proto::{Channel, v1};
 use tonic::Status;
 
 impl Peers {
-    /// The channel on which the last report was sent. It usually leads to the leader.
-    pub(crate) fn last_report_channel(&self) -> Option<Channel> {
-        let last = self.0.report_channel.lock().expect("no code that holds this lock can panic");
-        last.as_ref().map(|(_, channel)| channel.clone())
-    }
-
     /// Returns a channel for each address of `server`, which must prove that it is a manager.
     pub(crate) async fn channels_to_manager(&self, server: &ManagerAddress) -> Vec<Channel> {
         let addresses = self.resolve_seed(server).await;

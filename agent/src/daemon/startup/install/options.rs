@@ -121,3 +121,43 @@ fn checked(flags: impl IntoIterator<Item = OsString>) -> Result<Box<Config>, Fai
         Err(error) => Err(Failure::new(error.to_string(), error.hint().unwrap_or_default())),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(line: &str) -> Result<Options, String> {
+        let token = format!("DISCO1-{}-{}", "ab".repeat(32), "cd".repeat(16));
+        let line = line.replace("TOKEN", &token);
+        let options = Options::parse(line.split(' ').map(OsString::from));
+        options.map(|options| options.expect("no help")).map_err(|failure| failure.what)
+    }
+
+    #[test]
+    fn bad_input_is_named_without_the_token() {
+        for (line, expected) in [
+            ("--token TOKEN", "`--server` is missing"),
+            ("--server https://a.example --token TOKEN", "`--server` is not"),
+            ("--server a --token TOKEN\nreboot", "not a join token"),
+            ("--server a TOKEN", "needs a flag"),
+            ("--server a --token TOKEN --name a/b", "--name"),
+            ("--server a --token TOKEN --labels site", "--labels"),
+        ] {
+            let error = parse(line).err().expect(line);
+            assert!(error.contains(expected) && !error.contains("cdcd"), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_repeated_installation_keeps_the_name_and_other_settings() {
+        let config = |line: &str, existing: Option<&str>| {
+            let options = parse(line).expect(line);
+            options.config(existing, existing.is_none(), None).ok().expect("the file is TOML")
+        };
+        let first = config("--server a --token TOKEN --name shop1", None);
+        assert!(first.contains("a:5080") && !first.contains("DISCO1"), "{first}");
+        let edited = format!("log = \"debug\"\n{first}");
+        let second = config("--server b:1 --token TOKEN --name shop2", Some(&edited));
+        assert_eq!(second.parse::<Table>(), edited.replace("a:5080", "b:1").parse());
+    }
+}
