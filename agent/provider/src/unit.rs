@@ -181,7 +181,9 @@ pub fn device_setup(token: Option<&str>, is_card: bool) -> String {
         );
     }
     let (system, end) = if is_card { (CARD, ENABLE_ON_CARD) } else { (RUNNING_SYSTEM, START) };
-    [BEGINNING, system, &files(), &device, end].concat()
+    // A device starts its tasks without a network, so its daemon does not wait for one.
+    let files = files().replace("network-online.target ", "");
+    [BEGINNING, system, &files, &device, end].concat()
 }
 
 fn files() -> String {

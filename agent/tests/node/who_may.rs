@@ -61,6 +61,8 @@ Peer/ImageFile   | unauthenticated | tls     | removed | yes    | denied | yes  
 Peer/CopyImage   | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/Program     | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/Forward     | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+DeviceUpgrade/Check | unauthenticated | tls  | removed | denied | yes    | denied  | denied  | denied | denied | revoked | unlisted | denied | denied | denied
+DeviceUpgrade/Download | unauthenticated | tls | removed | yes  | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 GET /artifact/   | token           | tls     | token   | token  | token  | token   | yes     | yes    | yes    | token   | token    | token  | token  | yes
 ";
 

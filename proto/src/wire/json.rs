@@ -100,7 +100,7 @@ pub fn node(node: &v1::Node) -> Value {
         // Disco's helper processes that still run the executable from before an upgrade.
         "old_processes": node.old_processes.iter().map(old_process).collect::<Vec<_>>(),
     });
-    if node.role == "device" {
+    if node.is_device() {
         object["release"] = json!({
             "version": non_empty(&node.release),
             "behind": node.is_release_behind,

@@ -83,6 +83,7 @@ pub(in crate::daemon) async fn enrol(
 /// Returns the name of a device whose configuration has none. Copies of one SD card have the same
 /// `host` name, so this adds the beginning of the node's id.
 fn unique_name(host: &str, node: NodeId) -> String {
+    let host = host.replace(|it: char| !it.is_ascii_alphanumeric() && !"._-".contains(it), "");
     let length = NAME_BYTES_MAX - 9;
     format!("{host:.length$}-{:.8}", node.to_string())
 }

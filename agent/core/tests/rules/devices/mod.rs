@@ -6,8 +6,8 @@ mod names;
 mod network;
 mod placement;
 mod reports;
-mod volumes;
 mod upgrades;
+mod volumes;
 
 use crate::support::cluster::Cluster;
 use disco_model::{

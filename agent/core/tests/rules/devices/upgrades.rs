@@ -1,7 +1,7 @@
 //! Tests how devices enrol with an old release, and catch up with `disco upgrade`.
 
 use crate::support::cluster::{Cluster, spec};
-use disco_core::logic::{kinds, state::CommandOutcome};
+use disco_core::logic::{kinds, plan::common_log_version, state::CommandOutcome};
 use disco_model::{
     base::ids::NodeId,
     cluster::{
@@ -150,7 +150,7 @@ fn a_device_with_an_old_release_keeps_no_upgrade_from_finishing() {
     let mut cluster = Cluster::with_devices(1);
     cluster.state.nodes.get_mut(&SHOP).expect("it is there").newest_known_kind = 1;
     let finish = |cluster: &Cluster| {
-        cluster.with_plan_input(disco_core::logic::plan::log_version_to_allow).is_ok()
+        cluster.with_plan_input(|input| common_log_version(input.state, input.membership)) > 1
     };
     assert!(finish(&cluster));
     assert!(!cluster.problems().iter().any(|problem| problem.contains("older")));

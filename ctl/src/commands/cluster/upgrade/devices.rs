@@ -35,10 +35,10 @@ pub(super) async fn record_release(
     if status.kinds_allowed < disco_core::logic::kinds::DEVICES {
         return Ok(false);
     }
-    let is_device = |role: &str| role == Role::Device.as_str();
-    let devices = Vec::from_iter(status.nodes.iter().filter(|node| is_device(&node.role)));
+    let devices = Vec::from_iter(status.nodes.iter().filter(|node| node.is_device()));
     let tokens = token::all(&mut session.client, false).await.context(WHAT)?;
-    let has_cards = tokens.iter().any(|it| is_device(&it.role) && token::is_valid(it, now_ms()));
+    let has_cards =
+        tokens.iter().any(|it| it.role == Role::Device.as_str() && token::is_valid(it, now_ms()));
 
     let mut release = BTreeMap::new();
     // The leader comes last, so its program counts if the servers differ.

@@ -246,7 +246,7 @@ fn report_omitted_nodes(
     let lost: Vec<&str> = status
         .nodes
         .iter()
-        .filter(|node| node.is(NodeState::Lost) && is_server(node))
+        .filter(|node| node.is(NodeState::Lost) && !node.is_device())
         .map(|node| node.name.as_str())
         .collect();
     if !lost.is_empty() {
@@ -334,14 +334,10 @@ pub async fn finish(mut session: ClusterSession, yes: bool) -> Result<Exit, Fail
     session.changed(&reply, "the upgrade is finished")
 }
 
-fn is_server(node: &v1::Node) -> bool {
-    node.role != disco_model::cluster::node::Role::Device.as_str()
-}
-
 /// The servers that can be upgraded now: workers, then managers, then the leader.
 fn in_order(status: &v1::Status) -> Vec<&v1::Node> {
     let mut nodes: Vec<&v1::Node> =
-        status.nodes.iter().filter(|node| node.is_alive() && is_server(node)).collect();
+        status.nodes.iter().filter(|node| node.is_alive() && !node.is_device()).collect();
     nodes.sort_by_key(|node| (node.leader, node.role == "manager"));
     nodes
 }

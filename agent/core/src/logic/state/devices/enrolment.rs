@@ -13,12 +13,6 @@ use disco_model::{
 };
 
 impl State {
-    /// Whether `credential` is a token for devices.
-    pub(in crate::logic::state) fn enrols_devices(&self, credential: &JoinCredential) -> bool {
-        let JoinCredential::Token(id) = credential else { return false };
-        self.tokens.get(id).is_some_and(|token| token.role == Role::Device)
-    }
-
     /// Refuses a `joiner` that asks to be a device, by the label `disco.role=device`, but has a token
     /// for servers. With that token, a computer in a shop could get the cluster's keys.
     ///
@@ -32,7 +26,10 @@ impl State {
         if !self.allows(kinds::DEVICES) || role != Some(Role::Device.as_str()) {
             return Ok(());
         }
-        if !self.enrols_devices(credential) {
+        // An unknown token gets its own refusal.
+        let is_unknown =
+            matches!(credential, JoinCredential::Token(id) if !self.tokens.contains_key(id));
+        if !is_unknown && self.device_token(credential).is_none() {
             let reason = "the token is not for devices: make one with `disco token create --role \
                           device`";
             return Err(CommandOutcome::refused("invalid", reason.into()));

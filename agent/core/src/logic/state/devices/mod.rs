@@ -2,13 +2,13 @@
 //! Decision 0036 has the rules that follow from these two facts.
 
 mod absence;
+mod enrolment;
 mod names;
 mod network;
 mod placement;
 pub(super) mod problems;
-mod volumes;
-mod enrolment;
 mod release;
+mod volumes;
 
 use crate::logic::state::State;
 use disco_model::{base::ids::NodeId, cluster::node::NodeRecord};

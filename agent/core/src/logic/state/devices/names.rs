@@ -37,7 +37,10 @@ fn check_device_name(name: &str) -> Result<(), String> {
 
 impl State {
     /// Returns the token behind `credential`, if that is a token for devices.
-    fn device_token(&self, credential: &JoinCredential) -> Option<&TokenRecord> {
+    pub(in crate::logic::state) fn device_token(
+        &self,
+        credential: &JoinCredential,
+    ) -> Option<&TokenRecord> {
         let JoinCredential::Token(id) = credential else { return None };
         self.tokens.get(id).filter(|token| token.role == Role::Device)
     }
