@@ -33,6 +33,7 @@ use crate::{
     explain::{ConnectionFailure, TransportError, explain},
     io::{HyperIo, RejectionWatch, SmolTimer, Spawner, with_timeout},
     is_between_nodes, is_streaming, is_transfer,
+    standby::{self, Signal},
     tls::{SERVER_NAME, Session, session_of},
     transfer,
     v1::{
@@ -268,6 +269,25 @@ impl Channel {
             Target::Tcp(..) => self.shared.open_socket().await.is_ok(),
             Target::Unix(_) => self.shared.connect().await.is_ok(),
             Target::Callback(..) => false,
+        }
+    }
+
+    /// Opens a device's standby line to this channel's server, and passes each signal to
+    /// `on_signal`. Runs until the line ends, and returns the reason.
+    pub async fn keep_standby_line(&self, on_signal: impl FnMut(Signal)) -> ConnectionFailure {
+        let Target::Tcp(tls, _) = &self.shared.target else {
+            return "a standby line needs TCP".to_owned().into();
+        };
+        let mut tls = ClientConfig::clone(tls);
+        tls.alpn_protocols = vec![standby::PROTOCOL.to_vec()];
+        let connecting = Box::pin(self.shared.connect_tls(tls.into()));
+        match with_timeout(self.shared.limits.connect_timeout, connecting).await {
+            Some(Ok(stream)) => {
+                let Err(error) = standby::keep(stream, on_signal, standby::TIMING).await;
+                explain(&error)
+            }
+            Some(Err(failure)) => failure,
+            None => self.shared.no_answer(),
         }
     }
 

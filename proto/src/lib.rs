@@ -30,6 +30,7 @@ mod request_timeout;
 mod routes;
 mod server;
 mod source;
+mod standby;
 pub mod states;
 mod tls;
 mod transfer;
@@ -50,6 +51,7 @@ pub use request_timeout::request_timeout;
 pub use routes::Routes;
 pub use server::{Listener, serve};
 pub use source::SourceNetwork;
+pub use standby::{AcceptStandby, Signal, StandbyLine};
 pub use tls::{
     MANAGER_NAME, SERVER_NAME, Session, client_config, client_config_with, crypto_provider,
     server_config,

@@ -3,7 +3,7 @@
 
 use std::{fmt, net::TcpStream, sync::Arc, time::Duration};
 
-use crate::{callback::Callbacks, tls::Session};
+use crate::{callback::Callbacks, standby::AcceptStandby, tls::Session};
 
 /// Limits of one listening socket.
 #[derive(Clone, Debug)]
@@ -27,6 +27,8 @@ pub struct ServerLimits {
     /// Used to request callbacks and to answer such requests. A callback is the way to reach a node
     /// that cannot accept incoming connections.
     pub callbacks: Callbacks,
+    /// Takes the standby lines of devices.
+    pub accept_standby: AcceptStandby,
     /// The time limit from accept(2) to the end of the TLS handshake.
     pub handshake_timeout: Duration,
     /// The maximum number of open requests on one connection. A lower, fixed limit applies to
@@ -150,6 +152,7 @@ impl Default for ServerLimits {
             // between services.
             take_link: TakeLink::default(),
             callbacks: Callbacks::default(),
+            accept_standby: AcceptStandby::default(),
             handshake_timeout: Duration::from_secs(5),
             streams_per_connection_max: 32,
             message_bytes_max: 512 * 1024,

@@ -33,6 +33,7 @@ use crate::{
     io::Spawner,
     limits::{Caller, ServerLimits},
     source::SourceNetwork,
+    standby,
     tls::session_of,
     transfer,
 };
@@ -254,8 +255,8 @@ where
 }
 
 /// Performs the TLS handshake, identifies the caller, and serves the connection with the protocol
-/// that was negotiated by ALPN. That is HTTP/2, or Disco's own "transfer" protocol, which carries a
-/// single call with bulk data.
+/// that was negotiated by ALPN. That is HTTP/2, or one of Disco's own: a transfer, which carries a
+/// single call with bulk data, or the standby line of a device.
 async fn serve_tls<S>(
     spawner: Spawner,
     socket: Async<TcpStream>,
@@ -302,6 +303,21 @@ async fn serve_tls<S>(
         return log::debug!("{}: closed: too many callers", caller.address);
     }
 
+    if connection.alpn_protocol() == Some(standby::PROTOCOL) {
+        let Some(line) = (limits.accept_standby.0)(&caller) else { return };
+        // A line lasts for days, so it gets a task of its own, which holds less memory than this
+        // one.
+        let (stream, slot) = (Box::new(stream), Arc::new(slot));
+        let serving = async move {
+            let _open = slot.request();
+            let served = async {
+                let Err(error) = standby::serve(stream, line, standby::TIMING).await;
+                log::debug!("a standby line has ended: {}", explain(&error));
+            };
+            or(served, slot.evicted()).await;
+        };
+        return spawner.0.spawn(serving).detach();
+    }
     if connection.alpn_protocol() == Some(transfer::PROTOCOL) {
         // `stream` owns the TCP socket. Get a second handle to it, for limiting the transfer's
         // rate.

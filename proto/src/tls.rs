@@ -56,7 +56,8 @@ pub fn server_config(
         .expect("ring's provider has TLS 1.3 suites")
         .with_client_cert_verifier(clients)
         .with_cert_resolver(cert);
-    config.alpn_protocols = vec![crate::transfer::PROTOCOL.to_vec(), b"h2".to_vec()];
+    config.alpn_protocols =
+        [crate::transfer::PROTOCOL, crate::standby::PROTOCOL, b"h2"].map(<[u8]>::to_vec).into();
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Arc::new(config)

@@ -146,6 +146,7 @@ BASIC = cheap(
     *(Job(name, after=["build"], expand=whole()) for name in ("hostile", "verdict")),
     # The simulator's scripted scenarios.
     Job("plays", after=["build"], patient=True, expand=whole("--play", "all", program="sim")),
+    Job("plays:devices", after=["build"], patient=True, expand=whole("--devices", "12", program="sim")),
     # The tests of this folder.
     Job("scheduler", ["python3", "-m", "unittest", "discover", "-s", "tests", "-t", "."], folder="scripts/gate"),
     sample("node"),
@@ -188,6 +189,7 @@ FULL = [
     histories("sim:everyday", whole("--mix", "refused-halfway", "--seeds", "8")),
     histories("sim:team", whole("--mix", "plan-without-base", "--seeds", "8")),
     histories("sim:absences", whole("--mix", "absence-fails-version", "--seeds", "4")),
+    Job("sim:devices", after=["compile:sim"], patient=True, expand=whole("--devices", "1000")),
     Job("sim:losses", after=["compile:sim"], patient=True, expand=whole("--mix", "forecast-trusts-options", "--seeds", "1000")),
     Job("sim:mutants", after=["compile:sim"], patient=True, expand=whole("--mutants", "--budget", "3000")),
     # Real daemons and clusters whose processes are killed, and whose services are declared, moved, replaced and rolled back.
@@ -483,6 +485,7 @@ def measurement(name: str, *after: str, needs: Sequence[str]) -> Job:
 BY_NAME = [
     measurement("bench/speed", needs=[*DOCKER, "iperf3", "sockperf"]),
     measurement("bench/ingress-speed", "tools:network", needs=["caddy", "haproxy", "nghttp2-client", "nginx-light"]),
+    measurement("bench/devices", needs=["e2fsprogs", "nftables"]),
     measurement("bench/round-trips", "tools:machines", "tools:docker", needs=[*DOCKER, "nftables", "openssh-client"]),
     Job("bench:memprof", shell("build_memprof"), patient=True),
     measurement("bench/site-memory", "bench:memprof", needs=[*DOCKER, "caddy"]),

@@ -279,6 +279,10 @@ pub enum Input {
         from: NodeId,
         address: String,
     },
+    /// On a device: the leader has new orders, or the standby line to the leader has ended.
+    Woken,
+    /// On the leader: this device has opened its standby line, or sent a heartbeat on it.
+    DeviceHeartbeat(NodeId),
     /// The status of this node's certificates. Sent when the process starts, and after each change.
     CertificateStatus(CertificateStatus),
     /// The processes of this node that run a different program than the daemon. Sent soon after the
@@ -454,6 +458,9 @@ pub enum Effect {
         address: String,
         to: String,
     },
+    /// Tell a device over its standby line to send a report. There is no answer, and a device
+    /// without a line gets nothing.
+    WakeDevice(NodeId),
     /// Tell a node to delete the data of a removed volume, or a repository with backups; answered
     /// by `VolumeDeleted`.
     DeleteVolume {

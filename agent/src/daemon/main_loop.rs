@@ -228,6 +228,7 @@ impl MainLoop {
                 self.peers.remove_member(node, &address, member)
             }
             Effect::Invite { node, address, to } => self.peers.invite(node, &address, to),
+            Effect::WakeDevice(device) => self.peers.wake_device(device),
             Effect::Probe { node, address } => self.peers.probe(node, address),
             Effect::TestReachability { node, address } => self.peers.test(node, address),
             Effect::Measure { id, nodes } => load::measure(&self.api, id, nodes),
@@ -301,6 +302,7 @@ impl MainLoop {
                 if let Some(access) = access {
                     self.keys.learn(&access.authorities, &self.disk, &self.handle);
                     self.peers.keep_only(&access);
+                    self.peers.update_standby_lines(self.api.node, access.clone());
                     self.api.authorizer.learn(access);
                     self.api.stock.check.wake();
                 }

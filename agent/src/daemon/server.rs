@@ -3,12 +3,13 @@
 
 use super::{config::Config, data_dir::DataDir, main_loop::LoopExit};
 use crate::drivers::api::{Api, NodeHealth};
-use disco_model::base::limits;
+use disco_model::base::{ids::NodeId, limits};
 use disco_net::links::Links;
 use disco_pki::TlsTrust;
 use futures_lite::future::or;
 use proto::{
-    CheckFreeMemory, CountPeers, IdentifyCaller, Listener, Routes, ServerLimits, Spawner, TakeLink,
+    AcceptStandby, CheckFreeMemory, CountPeers, IdentifyCaller, Listener, Routes, ServerLimits,
+    Spawner, TakeLink,
 };
 use std::{io, sync::Arc, time::Duration};
 
@@ -49,6 +50,11 @@ impl Server {
         // Traffic between services on different nodes arrives at the same port. The server hands
         // those connections to `links`, the proxy for that traffic.
         let take_link = TakeLink(Arc::new(move |connection| links.take(connection)));
+        // The number by which the authorizer knows a node is that node's id.
+        let shared_api = api.clone();
+        let accept_standby = AcceptStandby(Arc::new(move |caller| {
+            shared_api.peers.accept_standby_line(NodeId(shared_api.authorizer.knows(caller)?))
+        }));
         // Despite its name, `ServerLimits` holds all the server's options, including these
         // functions.
         let limits = ServerLimits {
@@ -56,6 +62,7 @@ impl Server {
             peers,
             identify_caller,
             take_link,
+            accept_standby,
             // This node cannot connect to a node behind NAT, so it asks that node to connect here
             // instead (a callback). The server must recognize those connections.
             callbacks: api.peers.callbacks(),

@@ -43,7 +43,8 @@ Peer/Snapshot    | unauthenticated | tls     | removed | denied | denied | denie
 Peer/Report      | unauthenticated | tls     | removed | yes    | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/Echo        | unauthenticated | tls     | removed | yes    | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/Invite      | unauthenticated | tls     | removed | yes    | denied | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/Callbacks   | unauthenticated | tls     | removed | yes    | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Callbacks   | unauthenticated | tls     | removed | yes    | denied | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/RingDevice  | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/Enlist      | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/Discharge   | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/Renew       | unauthenticated | tls     | removed | yes    | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
@@ -157,6 +158,7 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
         "Peer/Echo" => peer.echo(v1::EchoData::default()).await.map(drop),
         "Peer/Invite" => peer.invite(v1::Invitation::default()).await.map(drop),
         "Peer/Callbacks" => peer.callbacks(v1::Done {}).await.map(drop),
+        "Peer/RingDevice" => peer.ring_device(v1::RingRequest::default()).await.map(drop),
         "Peer/Enlist" => {
             peer.enlist(v1::AddMemberRequest { member: 1, keyring: vec![] }).await.map(drop)
         }

@@ -160,6 +160,7 @@ pub fn report_reply(
         lease: None,
         // Whether the node must open connections for the managers, which cannot reach it.
         calls_back: false,
+        keeps_standby_line: false,
         // A fingerprint of this reply, and whether the node has the same reply already.
         edition: None,
         is_unchanged: false,
@@ -995,7 +996,7 @@ fn node(
             .iter()
             .find(|clock| clock.node == record.id)
             .map_or(0, |clock| clock.ahead_ms),
-        // The record lacks these two fields and `cannot_be_called`. The caller fills them in.
+        // The caller fills in these two fields, and `cannot_be_called` for a server.
         old_processes: Vec::new(),
         cannot_mirror: String::new(),
         // Whether each service runs as its own Unix user, or all run as the daemon's.
@@ -1014,7 +1015,7 @@ fn node(
         joined_ms: record.joined_ms,
         since_ms: record.since_ms,
         reason: record.lost_reason,
-        cannot_be_called: false,
+        cannot_be_called: role == Role::Device,
         docker: record.docker.map(|docker| docker.socket),
         preference: record.preference.map(|role| role.as_str().into()).unwrap_or_default(),
     }

@@ -465,6 +465,10 @@ impl v1::peer_server::Peer for Echo {
         Ok(Response::new(request.into_inner()))
     }
 
+    async fn ring_device(&self, _: Request<v1::RingRequest>) -> Result<Response<v1::Done>, Status> {
+        Err(Status::unimplemented("not in this test"))
+    }
+
     type CallbacksStream = Pin<Box<dyn Stream<Item = Result<v1::CallbackRequest, Status>> + Send>>;
 
     async fn callbacks(

@@ -3,7 +3,7 @@
 //!
 //! Usage: `cargo test --test sim -- [--seed N] [--seeds N] [--start N] [--hours H] [--threads N]
 //! [--trace] [--verbose] [--mutants [--budget SECONDS]] [--mutant NAME] [--mix NAME] [--play NAME]
-//! [--nodes N]`
+//! [--nodes N] [--devices N]`
 //!
 //! The scripted scenarios ("plays") in `tests/raft_scripts` run first. Then one random history runs
 //! for each seed. If a history fails, the last line of the output is the command that reproduces
@@ -69,6 +69,7 @@ struct Args {
     trace: bool,
     play: Option<String>,
     nodes: Option<u32>,
+    devices: Option<u32>,
     mutants: bool,
     budget: Duration,
     selection: Selection,
@@ -96,6 +97,11 @@ fn main() -> ExitCode {
     linear::check_the_checker();
     if let Some(nodes) = args.nodes {
         cluster::large_cluster::play(nodes, args.seed.unwrap_or(1));
+        return ExitCode::SUCCESS;
+    }
+    if let Some(devices) = args.devices {
+        cluster::fleet::play(devices, args.seed.unwrap_or(1));
+        println!("1 passed, 0 failed");
         return ExitCode::SUCCESS;
     }
     runner::listen_to_panics();
@@ -152,6 +158,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
         trace: false,
         play: None,
         nodes: None,
+        devices: None,
         mutants: false,
         budget,
         selection: Selection::default(),
@@ -181,6 +188,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
                 (args.run.origin.mutant, args.run.origin.mix) = (Some(mutant), Some(mutant));
             }
             "--nodes" => args.nodes = Some(number()? as u32),
+            "--devices" => args.devices = Some(number()? as u32),
             "--play" => args.play = Some(play(words.next())?),
             other => {
                 args.selection.parse(other, &mut words)?;

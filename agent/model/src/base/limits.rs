@@ -136,6 +136,31 @@ pub const LABELS_MAX: usize = 16;
 pub const NAME_BYTES_MAX: usize = 64;
 pub const ADDRESS_BYTES_MAX: usize = 128;
 
+// # Devices
+
+/// Maximum number of devices, beside the `NODES_MAX` servers.
+pub const DEVICES_MAX: usize = 1024;
+/// Replaces `TASKS_MAX` in a cluster with devices. Each device adds eight, because an update may run
+/// old and new tasks together.
+pub const FLEET_TASKS_MAX: usize = TASKS_MAX + 8 * DEVICES_MAX;
+/// Replaces `VOLUMES_MAX` in a cluster with devices. Each device adds six.
+pub const FLEET_VOLUMES_MAX: usize = VOLUMES_MAX + 6 * DEVICES_MAX;
+/// Replaces `REPOSITORIES_MAX` in a cluster with devices.
+pub const FLEET_REPOSITORIES_MAX: usize = 2 * FLEET_VOLUMES_MAX;
+/// Replaces `REMOVED_NODES_KEPT` in a cluster with devices.
+pub const FLEET_REMOVED_NODES_KEPT: usize = REMOVED_NODES_KEPT + DEVICES_MAX;
+/// How often a device sends a heartbeat to the leader. Some routers forget a connection after a
+/// minute of silence.
+pub const DEVICE_HEARTBEAT_MS: u64 = 45_000;
+/// A device without news sends a report this often.
+pub const DEVICE_REPORT_INTERVAL_MS: u64 = 3_600_000;
+/// The longest pause between two attempts of a device to reach the leader.
+pub const DEVICE_RETRY_MS_MAX: u64 = 10_000;
+/// A device counts as lost once it has been silent for this long.
+pub const DEVICE_LOST_AFTER_MS: u64 = 150_000;
+/// A device also counts as lost if it has not fetched its new orders within this time.
+pub const DEVICE_WAKES_WITHIN_MS: u64 = 20_000;
+
 // # Keys and secrets
 
 pub const KEY_BYTES_MAX: usize = 256;

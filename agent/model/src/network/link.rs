@@ -98,6 +98,10 @@ pub struct LinkTable {
     #[n(20)]
     #[cbor(default)]
     pub leaving_tasks: Vec<TaskNumber>,
+    /// This node is a device, so its idle connections must cause little traffic.
+    #[n(21)]
+    #[cbor(default)]
+    pub is_device: bool,
     /// The nodes that may forward visitors to this node's tasks: all servers. `None` if no task
     /// here takes visitors, or if the cluster cannot have devices yet; any node may then.
     #[n(23)]

@@ -78,6 +78,9 @@ pub(super) struct LinksState {
     /// Which task of a service the next connection tries first. See `entry::rotate_round_robin`.
     pub round_robin_counter: Cell<usize>,
     idle_carriers: RefCell<BTreeMap<NodeId, Vec<IdleCarrier>>>,
+    /// The carrier that each device has offered. It does not expire, because a new one would cost
+    /// the device a handshake each minute.
+    device_offers: RefCell<BTreeMap<NodeId, Rc<Carrier>>>,
     deprioritized_nodes: RefCell<BTreeMap<NodeId, Instant>>,
     /// The time of the latest offer from each node that offers carriers.
     last_offers: RefCell<BTreeMap<NodeId, Instant>>,
@@ -120,6 +123,7 @@ impl LinksState {
             resolver: Resolver::default(),
             round_robin_counter: Cell::new(0),
             idle_carriers: RefCell::default(),
+            device_offers: RefCell::default(),
             deprioritized_nodes: RefCell::default(),
             // A node behind NAT cannot be dialed, so it opens ("offers") carriers to this node in
             // advance. This is the time of each such node's latest offer.
@@ -141,8 +145,13 @@ impl LinksState {
             // the idle carriers, which closes them, so that the nodes that opened them connect to
             // the new process.
             self.idle_carriers.take();
+            self.device_offers.take();
             // Dropping this sender ends the job that reports connection limits to the daemon.
             self.limits_notifier.take();
+        }
+
+        if setting.table.is_device {
+            self.keys.is_device.set(true);
         }
 
         // Update the tracking of the tasks that are stopped while idle (scale to zero).
@@ -177,6 +186,15 @@ impl LinksState {
 
     /// Takes an unused carrier to the node, if there is one.
     pub(crate) fn take_idle_carrier(&self, node: NodeId) -> Option<Rc<Carrier>> {
+        self.take_pooled_carrier(node).or_else(|| {
+            let offered = self.device_offers.borrow_mut().remove(&node)?;
+            // The device's next offer follows at once, so further callers should wait for it.
+            self.last_offers.borrow_mut().insert(node, Instant::now());
+            Some(offered)
+        })
+    }
+
+    fn take_pooled_carrier(&self, node: NodeId) -> Option<Rc<Carrier>> {
         let mut idle = self.idle_carriers.borrow_mut();
         let (carrier, since) = idle.get_mut(&node)?.pop()?;
         // Do not use an older carrier: the other node closes it shortly after
@@ -223,20 +241,28 @@ impl LinksState {
         let mut offered = self.last_offers.borrow_mut();
         offered.retain(|_, since| since.elapsed() < CARRIER_IDLE_TIMEOUT);
         offered.insert(carrier.node, Instant::now());
-        self.store_idle_carrier(carrier.node, Rc::new(carrier));
+        if carrier.is_from_device() {
+            self.device_offers.borrow_mut().insert(carrier.node, Rc::new(carrier));
+        } else {
+            self.store_idle_carrier(carrier.node, Rc::new(carrier));
+        }
     }
 
     /// Whether `node` has recently offered a carrier. If so, this node does not need to open a
     /// carrier to `node`.
     pub(crate) fn receives_offers_from(&self, node: NodeId) -> bool {
-        self.last_offers
-            .borrow()
-            .get(&node)
-            .is_some_and(|since| since.elapsed() < CARRIER_IDLE_TIMEOUT)
+        self.device_offers.borrow().contains_key(&node)
+            || self
+                .last_offers
+                .borrow()
+                .get(&node)
+                .is_some_and(|since| since.elapsed() < CARRIER_IDLE_TIMEOUT)
     }
 
-    /// Closes carriers that have been unused for too long.
+    /// Closes carriers that have been unused for too long, and forgets the offers of devices that
+    /// are gone.
     pub(crate) fn close_expired_carriers(&self) {
+        self.device_offers.borrow_mut().retain(|_, carrier| carrier.is_open());
         self.idle_carriers.borrow_mut().retain(|_, carriers| {
             carriers.retain(|(_, since)| since.elapsed() < CARRIER_IDLE_TIMEOUT);
             !carriers.is_empty()
@@ -247,6 +273,7 @@ impl LinksState {
     /// try each of these carriers, and wait for a timeout every time.
     pub(crate) fn close_idle_carriers_to(&self, node: NodeId) {
         self.idle_carriers.borrow_mut().remove(&node);
+        self.device_offers.borrow_mut().remove(&node);
     }
 
     /// Makes new connections try the tasks of `node` last, for the time `AVOID_DURATION`.

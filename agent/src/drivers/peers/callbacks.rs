@@ -6,6 +6,8 @@
 //! request on that stream, and the node opens a new connection to the manager (a callback, see
 //! `proto::Callbacks`). Raft messages and the reachability test never use callbacks. So the cluster
 //! still lists the node as unreachable, and never makes it a manager.
+//!
+//! A device gets the requests for callbacks over its standby line instead (see `standby`).
 
 use super::Peers;
 use async_channel::{Receiver, Sender};
@@ -60,13 +62,13 @@ impl Peers {
         requests
     }
 
-    /// Returns a new channel that reaches the node by callback. Returns `None` if the node has no
-    /// callback stream, in which case the caller must connect to the node's address.
+    /// Returns a new channel that reaches the node by callback. Returns `None` for a server that
+    /// has no callback stream, in which case the caller must connect to its address.
     pub(super) fn channel_by_callback(&self, node: NodeId, address: &str) -> Option<Channel> {
-        let requests = locked(&self.0.callbacks.nodes)
-            .get(&node)
-            .filter(|requests| !requests.is_closed())?
-            .clone();
+        let requests = self.device_callback_requests(node).or_else(|| {
+            let streams = locked(&self.0.callbacks.nodes);
+            streams.get(&node).filter(|requests| !requests.is_closed()).cloned()
+        })?;
         let tls = (self.0.tls)(ExpectedServer::Node(node));
         Some(Channel::by_callback(
             self.0.spawner.clone(),

@@ -14,6 +14,7 @@ mod reach;
 mod report;
 mod seeds;
 mod snapshot;
+mod standby;
 mod visit;
 
 pub(crate) use images::COMPRESSED_PIECE_BYTES;
@@ -85,6 +86,7 @@ struct PeersState {
     /// Set once we have logged that a seed does not know this node.
     has_logged_unknown_node: AtomicBool,
     callbacks: callbacks::CallbackStreams,
+    standby: Mutex<standby::StandbyLines>,
     /// Set once we have logged that this node and its peers reject each other's certificates.
     has_logged_rejection: AtomicBool,
 }
@@ -104,6 +106,7 @@ impl Peers {
             seeds: Mutex::default(),
             has_logged_unknown_node: AtomicBool::new(false),
             callbacks: Default::default(),
+            standby: Mutex::default(),
             has_logged_rejection: AtomicBool::new(false),
         }))
     }
@@ -464,6 +467,10 @@ impl Peers {
                 channel
             }
         }
+    }
+
+    fn close_report_channel(&self) {
+        self.0.report_channel.lock().expect("no code that holds this lock can panic").take();
     }
 
     fn channel(&self, address: &str, expected: ExpectedServer) -> Channel {

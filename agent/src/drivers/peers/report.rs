@@ -49,9 +49,12 @@ pub(super) async fn send(
     others: Vec<ManagerAddress>,
 ) -> Input {
     let managers: Vec<NodeId> = try_in_order.iter().filter_map(|target| target.node).collect();
+    // A device first tries where the leader last answered, which may not be its advertised address.
+    let last_leader =
+        peers.standby_leader().filter(|it| it.node.is_some_and(|node| managers.contains(&node)));
     let mut search = LeaderSearch {
         report: report.clone(),
-        pending: try_in_order.into_iter().chain(others).rev().collect(),
+        pending: last_leader.into_iter().chain(try_in_order).chain(others).rev().collect(),
         tried: Vec::new(),
         // The result if the leader is never reached. So far, no node has even named a leader.
         fallback: none_of(None),
@@ -313,7 +316,9 @@ async fn ask(peers: &Peers, report: &NodeReport, target: &ReportTarget) -> Resul
         // Older releases do not set `is_leader`. But only a leader names both leader and managers.
         let is_leader = !reply.leader.is_empty() && !reply.managers.is_empty();
         log.is_leader |= is_leader;
-        if is_leader {
+        if is_leader && reply.keeps_standby_line {
+            peers.keep_standby_line(target, &channel, &reply);
+        } else if is_leader {
             // The leader's reply says whether this node is unreachable, as behind NAT. If so, keep
             // streams open on which the managers can ask this node to connect to them.
             peers.offer_callbacks(report.node, node, &channel, &reply);

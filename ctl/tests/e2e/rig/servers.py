@@ -27,6 +27,7 @@ from rig.witness import Witness, get
 from rig.world import Failed, enter_world, eventually, programs, run
 
 DAEMON_USER = 987
+ETHERNET_HEADER_BYTES = 14
 # The ioctl EXT4_IOC_SHUTDOWN, and its flag that drops all that is not on the disk yet.
 SHUTDOWN, NO_FLUSH = 0x8004587D, 2
 CGI = {
@@ -62,7 +63,9 @@ def image(version: int = 0, noise_bytes: int = 0) -> bytes:
 
 class Server:
     def __init__(self, lan: Lan, number: int, disk_mib: int, settings: list[str]) -> None:
-        self.lan, self.name, self.address = lan, f"n{number}", f"{lan.prefix}.{number}"
+        # The address 100 is this machine's.
+        self.lan, self.name, self.address = lan, f"n{number}", f"{lan.prefix}.{number + (number >= 100)}"
+        self.programs = lan.programs
         self.home, self.wire = lan.folder / self.name, f"{lan.bridge}-{number}"
         self.disk = self.home / "disk"
         self.process: subprocess.Popen[bytes] | None = None
@@ -89,7 +92,7 @@ class Server:
     def boot(self) -> None:
         self.mount()
         run("install", "-d", "-m", "700", "-o", str(DAEMON_USER), "-g", str(DAEMON_USER), self.disk / "disco")
-        init = [Path(__file__).with_name("server-init"), self.home, programs(), self.address, f"{self.lan.prefix}.100"]
+        init = [Path(__file__).with_name("server-init"), self.home, self.programs or programs(), self.address, f"{self.lan.prefix}.100"]
         with (self.home / "log").open("a") as log:
             command = ["unshare", "-nmpf", "--mount-proc", "--kill-child", *init]
             self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log, env={"PATH": os.environ["PATH"]})
@@ -126,6 +129,12 @@ class Server:
         becomes("the disk is free", lambda: not self.disk.is_mount() or run("umount", self.disk) == "")
         becomes("the loop device is free", lambda: run("losetup", "-j", self.home / "disk.img"), "")
 
+    def ip_bytes(self) -> int:
+        """The traffic of the server's link so far, in both directions and with IP headers."""
+        [counters] = json.loads(run("ip", "-json", "-stats", "link", "show", self.wire))
+        ways = (counters["stats64"]["rx"], counters["stats64"]["tx"])
+        return sum(int(way["bytes"] - ETHERNET_HEADER_BYTES * way["packets"]) for way in ways)
+
     def pids(self, role: str) -> list[str]:
         """As the server sees them."""
         return self.run("pgrep", "-f", f"^discod {role}").split()
@@ -140,6 +149,8 @@ class Lan(Driver):
         self.folder, self.project, self.prefix, self.bridge = folder, folder / "project", f"10.77.{number}", f"lan{number}"
         self.servers: list[Server] = []
         self.stack = stack
+        # The folder with `discod` for the servers that are added next, if it is not the usual one.
+        self.programs: Path | None = None
         self.project.mkdir(parents=True)
         run("ip", "link", "add", self.bridge, "type", "bridge")
         run("ip", "address", "add", f"{self.prefix}.100/24", "dev", self.bridge)

@@ -97,6 +97,7 @@ pub enum StartError {
 /// - `leader/`, `machines/launch.rs`: the leader's work; its requests to launch machines
 /// - `reports.rs`: reports from other nodes
 /// - `cluster/contact.rs`: reports that this node sends when it does not hear from a leader
+/// - `devices/`: when a device reports, and when the leader wakes it
 /// - `cluster/manager_addresses.rs`: new addresses of managers while no node leads
 /// - `cluster/stale_members.rs`, `cluster/old_data.rs`, `cluster/duplicate_nodes.rs`: data folders
 ///   that are old copies, or are in use on two machines
@@ -274,7 +275,13 @@ impl Replica {
     pub fn handle(&mut self, input: Input, now: Now) {
         self.now = Now { mono: self.now.mono.max(now.mono), wall: now.wall };
         self.raft.feed_ticks(self.now.mono);
-        if !matches!(input, Input::Request { request: Request::Report(_), .. }) {
+        let is_routine = matches!(
+            input,
+            Input::Tick
+                | Input::DeviceHeartbeat(_)
+                | Input::Request { request: Request::Report(_), .. }
+        );
+        if !is_routine {
             self.trust.holds_at = None;
         }
         self.dispatch(input);
@@ -419,6 +426,8 @@ impl Replica {
             Input::Invited { from, address } => {
                 self.monitors.manager_search.handle_invitation(from, address)
             }
+            Input::Woken => self.contact.report_again_at = Some(self.now.mono),
+            Input::DeviceHeartbeat(device) => self.handle_device_heartbeat(device),
             Input::CertificateStatus(certificate_status) => {
                 self.handle_certificate_status(certificate_status)
             }
@@ -477,6 +486,7 @@ impl Replica {
             self.leading
                 .as_ref()
                 .and_then(|leading| leading.deadline(self.applied.index(), self.now.mono)),
+            self.leading.as_ref().and_then(|leading| leading.devices.deadline()),
             self.pending.reads.deadline(),
             self.contact_deadline(),
             self.monitors.disks.deadline(self.now.mono),
@@ -532,6 +542,7 @@ impl Replica {
         self.probe_peers_if_due();
         self.check_provider_if_due();
         self.send_report_if_due();
+        self.wake_devices();
         // Post to the user's webhook if the cluster has been without a leader for a while.
         self.notify_outage();
 

@@ -22,7 +22,7 @@ impl<T> Default for ReportedList<T> {
     }
 }
 
-impl<T: Clone> ReportedList<T> {
+impl<T> ReportedList<T> {
     pub(super) fn list(&self) -> &[T] {
         &self.list
     }
@@ -40,9 +40,8 @@ impl<T: Clone> ReportedList<T> {
         self.told_in == Some(term)
     }
 
-    pub(super) fn send(&mut self, term: u64) -> Vec<T> {
+    pub(super) fn record_sent(&mut self, term: u64) {
         self.sent_in = Some(term);
-        self.list.clone()
     }
 
     pub(super) fn handle_answer(&mut self) {
@@ -60,7 +59,7 @@ mod tests {
     #[test]
     fn each_change_and_each_new_leader_need_one_report() {
         let mut old = ReportedList::default();
-        old.send(1);
+        old.record_sent(1);
         old.set(vec![OldProcess {
             role: ResidentProcess::Runner,
             pid: 0,
@@ -68,12 +67,12 @@ mod tests {
         }]);
         old.handle_answer();
         assert!(old.is_news(1), "that report had the earlier list");
-        old.send(1);
+        old.record_sent(1);
         old.handle_answer();
         assert!(!old.is_news(1) && old.is_news(2));
         old.set(Vec::new());
         assert!(old.is_news(1));
-        old.send(1);
+        old.record_sent(1);
         old.handle_answer();
         assert!(!old.is_news(1) && !old.is_news(2), "a new leader knows of no old process anyway");
     }

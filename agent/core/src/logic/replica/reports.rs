@@ -25,7 +25,7 @@ use disco_model::{
     services::task::{NodeOrders, TableEditions},
     volumes::volume::VolumeChange,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Minimum time between two updates of a node's record.
 const UPDATE_EVERY_MS: u64 = 10_000;
@@ -33,29 +33,60 @@ const UPDATE_EVERY_MS: u64 = 10_000;
 /// `ENTRY_EVERY_MS`. That is enough for an honest node to report changes to its tasks.
 const ENTRIES_AT_ONCE: u64 = 10;
 const ENTRY_EVERY_MS: u64 = 100;
+/// The same for a device. Its sustained rate is lower, because devices are many and may be stolen.
+const DEVICE_ENTRIES_AT_ONCE: u64 = 100;
+const DEVICE_ENTRY_EVERY_MS: u64 = 1_000;
 
 /// Limits how many log entries each node's reports may cause.
 ///
 /// A faulty or malicious node may send reports at any rate, with different content each time. The
 /// limit is high enough for an honest node with many busy tasks. A change that the leader skips is
-/// not lost, because the node's next report contains it again.
+/// not lost, because the node's next report contains it again. A device is woken for that report.
 #[derive(Debug, Default)]
 pub(super) struct ReportRateLimits {
     /// For each node, the time from which it may add the full `ENTRIES_AT_ONCE` again.
     used_until: BTreeMap<NodeId, u64>,
     updated_at: BTreeMap<NodeId, u64>,
+    /// The devices whose changes were skipped, each with the time at which it should report again.
+    throttled_devices: BTreeMap<NodeId, u64>,
+}
+
+/// Returns how many entries the node may add in a burst, and the time in which it earns one.
+fn entry_rate(node: NodeId, state: &State) -> (u64, u64) {
+    if state.is_device(node) {
+        (DEVICE_ENTRIES_AT_ONCE, DEVICE_ENTRY_EVERY_MS)
+    } else {
+        (ENTRIES_AT_ONCE, ENTRY_EVERY_MS)
+    }
 }
 
 impl ReportRateLimits {
-    fn is_used_up(&self, node: NodeId, now: u64) -> bool {
+    /// Returns whether the node's changes must be skipped, because it has added too many entries.
+    fn throttles(&mut self, node: NodeId, state: &State, now: u64) -> bool {
+        let (at_once, every_ms) = entry_rate(node, state);
         let until = self.used_until.get(&node).copied().unwrap_or(0);
-        until + ENTRY_EVERY_MS > now + ENTRIES_AT_ONCE * ENTRY_EVERY_MS
+        let is_used_up = until + every_ms > now + at_once * every_ms;
+        if is_used_up {
+            self.record_skipped(node, state, now);
+        }
+        is_used_up
+    }
+
+    fn record_skipped(&mut self, node: NodeId, state: &State, now: u64) {
+        if state.is_device(node) {
+            self.throttled_devices.entry(node).or_insert(now + DEVICE_ENTRY_EVERY_MS);
+        }
+    }
+
+    /// Returns the devices that should report their skipped changes again now.
+    pub(super) fn take_throttled_devices(&mut self, now: u64) -> BTreeSet<NodeId> {
+        self.throttled_devices.extract_if(.., |_, at| *at <= now).map(|(node, _)| node).collect()
     }
 
     /// Whether a command that results from a node's report may become a log entry now. If so,
     /// counts it against the node's rate limit. Updates of a node's address or size have an
     /// additional, lower limit. Commands that do not come from reports are always allowed.
-    pub(super) fn take(&mut self, command: &Command, now: u64) -> bool {
+    pub(super) fn take(&mut self, command: &Command, state: &State, now: u64) -> bool {
         // Find the node whose report has caused the command.
         let (node, is_node_update) = match command {
             Command::TaskSeen { node, .. }
@@ -79,14 +110,18 @@ impl ReportRateLimits {
         };
         let too_soon = is_node_update
             && self.updated_at.get(&node).is_some_and(|at| at + UPDATE_EVERY_MS > now);
-        if too_soon || self.is_used_up(node, now) {
+        if too_soon {
+            self.record_skipped(node, state, now);
+        }
+        if too_soon || self.throttles(node, state, now) {
             return false;
         }
 
         // Take one token from the node's token bucket. The bucket is stored as the time at which it
-        // will be full again, and one token takes `ENTRY_EVERY_MS` to refill.
+        // will be full again, and one token takes `every_ms` to refill.
+        let (_, every_ms) = entry_rate(node, state);
         let full_at = self.used_until.entry(node).or_default();
-        *full_at = (*full_at).max(now) + ENTRY_EVERY_MS;
+        *full_at = (*full_at).max(now) + every_ms;
         if is_node_update {
             self.updated_at.insert(node, now);
         }
@@ -151,6 +186,10 @@ impl Replica {
             // The new leader may not know yet which tasks earlier leaders ordered. Incomplete
             // orders would stop tasks, so send no orders. But the node must learn who leads.
             return self.ask_again(ticket);
+        }
+        if self.state.is_device(reporter) {
+            let answer = self.answer_device(reporter);
+            return self.outbox.reply(ticket, answer);
         }
         // The node claims a Raft member id that the state does not assign to it.
         if let Some(member) = comparison.unassigned_member {
@@ -265,10 +304,9 @@ impl Replica {
         let released_tasks = report.released_tasks.clone();
         let reaches_leader = !report.unreachable_managers.contains(&self.config.address);
 
-        let is_rate_limited = self
-            .leading
-            .as_ref()
-            .is_some_and(|leading| leading.rate_limits.is_used_up(reporter, self.now.mono));
+        let is_rate_limited = self.leading.as_mut().is_some_and(|leading| {
+            leading.rate_limits.throttles(reporter, &self.state, self.now.mono)
+        });
         if !is_rate_limited {
             // Queue Raft commands for whatever the state does not contain yet.
             self.record_news(report, comparison.is_record_outdated);
@@ -567,11 +605,12 @@ mod tests {
     #[test]
     fn a_node_that_reports_something_else_each_time_adds_few_entries() {
         let mut allowances = ReportRateLimits::default();
+        let state = &State::default();
         let news = Command::TaskSeen { node: NodeId(1), tasks: vec![] };
         let (mut updates, mut seen) = (0, 0);
         for now in (0..60_000).step_by(2) {
-            updates += u32::from(allowances.take(&update(now), now));
-            seen += u32::from(allowances.take(&news, now));
+            updates += u32::from(allowances.take(&update(now), state, now));
+            seen += u32::from(allowances.take(&news, state, now));
         }
         assert_eq!(updates, 6, "expected one update every ten seconds");
         assert!(
@@ -579,7 +618,7 @@ mod tests {
             "expected ten entries per second, got {seen} task reports in a minute"
         );
         assert!(
-            allowances.take(&Command::TaskSeen { node: NodeId(2), tasks: vec![] }, 59_999),
+            allowances.take(&Command::TaskSeen { node: NodeId(2), tasks: vec![] }, state, 59_999),
             "each node has its own allowance"
         );
     }

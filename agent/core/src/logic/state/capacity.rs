@@ -9,7 +9,9 @@ use disco_model::base::limits;
 #[derive(Clone, Copy)]
 pub(crate) struct Capacity {
     pub state_bytes: usize,
+    /// The number of servers. Devices have their own limit, `DEVICES_MAX`.
     pub nodes: usize,
+    pub removed_nodes: usize,
     pub projects: usize,
     pub modules: usize,
     pub source_bytes: usize,
@@ -34,6 +36,7 @@ pub(crate) struct Capacity {
 const NOW: Capacity = Capacity {
     state_bytes: limits::STATE_BYTES_MAX,
     nodes: limits::NODES_MAX,
+    removed_nodes: limits::REMOVED_NODES_KEPT,
     projects: limits::PROJECTS_MAX,
     modules: limits::SCRIPT_MODULES_MAX,
     source_bytes: limits::SCRIPT_SOURCE_BYTES_MAX,
@@ -55,10 +58,20 @@ const NOW: Capacity = Capacity {
     public_names: limits::PUBLIC_NAMES_MAX,
 };
 
+/// The limits of a cluster that has devices.
+const FLEET: Capacity = Capacity {
+    removed_nodes: limits::FLEET_REMOVED_NODES_KEPT,
+    tasks: limits::FLEET_TASKS_MAX,
+    volumes: limits::FLEET_VOLUMES_MAX,
+    repositories: limits::FLEET_REPOSITORIES_MAX,
+    ..NOW
+};
+
 /// The limits of the releases 69c97c8 and f15b0fb3.
 const BEFORE: Capacity = Capacity {
     state_bytes: 5 << 20,
     nodes: 64,
+    removed_nodes: 256,
     projects: 16,
     modules: 64,
     source_bytes: 256 << 10,
@@ -82,7 +95,13 @@ const BEFORE: Capacity = Capacity {
 
 impl State {
     pub(crate) fn capacity(&self) -> &'static Capacity {
-        if self.allows(kinds::CAPACITY) { &NOW } else { &BEFORE }
+        if self.allows(kinds::DEVICES) && self.devices().next().is_some() {
+            &FLEET
+        } else if self.allows(kinds::CAPACITY) {
+            &NOW
+        } else {
+            &BEFORE
+        }
     }
 
     /// Returns the advice to append to an error about a limit. It is empty while earlier releases

@@ -4,6 +4,7 @@ mod absence;
 mod guard;
 mod names;
 mod network;
+mod contact;
 mod placement;
 mod reports;
 mod upgrades;

@@ -5,6 +5,7 @@ pub mod certificate_status;
 pub mod clients;
 pub mod crowd;
 pub mod cut_pairs;
+pub mod fleet;
 pub mod forks;
 pub mod guests;
 pub mod large_cluster;

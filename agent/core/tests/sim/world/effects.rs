@@ -71,6 +71,13 @@ impl World {
     }
 
     fn carry_out(&mut self, host: usize, life: u64, effect: Effect) {
+        if let Effect::Invite { address, .. }
+        | Effect::Probe { address, .. }
+        | Effect::TestReachability { address, .. } = &effect
+        {
+            let is_device = address.starts_with(crate::cluster::fleet::SHOP_NETWORK);
+            assert!(!is_device, "violation: n{host} dials a device: {effect:?}");
+        }
         match effect {
             Effect::CallProvider { .. }
             | Effect::Certify { .. }
@@ -162,6 +169,7 @@ impl World {
                 );
             }
             Effect::Invite { node, address, to } => self.invite_lost_node(host, node, &address, to),
+            Effect::WakeDevice(device) => self.wake_device(host, device),
             Effect::Probe { node, address } => self.probe(host, node, &address),
             Effect::TestReachability { node, address } => self.test_reach(host, node, address),
             Effect::DeleteVolume { node, address, number, .. } => {

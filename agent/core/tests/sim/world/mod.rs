@@ -18,6 +18,7 @@ pub mod links;
 pub mod logs;
 pub mod network;
 pub mod node;
+pub mod standby;
 
 use crate::{
     checkers::Checkers,
@@ -65,6 +66,7 @@ pub struct World {
     pub counts: Counts,
     pub machines: Vec<Machine>,
     pub network: Network,
+    pub standby: standby::StandbyLines,
     pub cloud: Cloud,
     pub ebs: Ebs,
     pub drbd: Devices,
@@ -184,6 +186,11 @@ pub enum Event {
         host: usize,
         life: u64,
     },
+    /// A heartbeat is due on the standby line with this id.
+    Heartbeat {
+        device: usize,
+        line: u64,
+    },
     Mirror(MirrorEvent),
     Fault(Fault),
     Client(usize),
@@ -208,6 +215,7 @@ impl World {
             counts: Counts::default(),
             machines: Vec::new(),
             network: Network::default(),
+            standby: Default::default(),
             cloud: Cloud::default(),
             ebs: Ebs::new(seed),
             drbd: Devices::new(),
@@ -390,6 +398,7 @@ impl World {
             | Event::Cloud { .. }
             | Event::Authority(..)
             | Event::Boot { .. }
+            | Event::Heartbeat { .. }
             | Event::Mirror(_)
             | Event::Fault(_)
             | Event::Client(_)
@@ -440,6 +449,7 @@ impl World {
             }
             Event::FencedWrite { host, term, project } => self.fenced_write(host, term, project),
             Event::Renew { host, life } => self.renew(host, life),
+            Event::Heartbeat { device, line } => self.send_heartbeat(device, line),
             Event::Mirror(event) => self.mirror_event(event),
             Event::Fault(fault) => self.strike(fault),
             Event::Client(client) => self.client_acts(client),
@@ -477,6 +487,11 @@ impl World {
         if let Some(orders) = &received_orders {
             self.check_secrets(host, orders);
             self.orders_heard(host);
+        }
+        if let Input::ReportAnswered { leader: Some((leader, _)), orders, .. } = &input
+            && orders.links.is_device
+        {
+            self.keep_standby_line(host, *leader);
         }
         self.note(2, host as u64, || format!("n{host} <- {}", brief(&input)));
         let life = self.machines[host].life;
@@ -538,6 +553,7 @@ impl World {
         if self.machines[host].process.take().is_none() {
             return;
         }
+        self.close_standby_lines(host);
         // The orders may be durable although the process was not told so.
         if let Some(write) = self.machines[host].disk.task_files.pop_front()
             && self.rng.chance(333)

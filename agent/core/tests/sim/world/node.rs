@@ -10,6 +10,7 @@
 use crate::{
     cluster::{
         certificate_status::CertificateFiles,
+        fleet,
         guests::{CLAIMED_MEMORY, Lie},
     },
     mutants::Mutant,
@@ -360,6 +361,9 @@ impl Machine {
     }
 
     pub fn labels(&self) -> BTreeMap<String, String> {
+        if self.address.starts_with(fleet::SHOP_NETWORK) {
+            return BTreeMap::from([("zone".into(), fleet::SHOP_ZONE.into())]);
+        }
         let zones = ["a", "b"].map(|zone| BTreeMap::from([("zone".into(), zone.into())]));
         let mut labels = zones.into_iter().nth(self.kind() / 3 % 3).unwrap_or_default();
         if self.lie == Some(Lie::Label) {
@@ -432,7 +436,7 @@ impl Machine {
             pace: Default::default(),
             authority: Some(Authority::address()),
             on_stop: self.on_stop,
-            is_device: false,
+            is_device: identity.admission.as_ref().is_some_and(|it| it.is_device),
             clients_max: if forgets { FEW_CLIENTS } else { CLIENTS_MAX },
             // Most versions and declarations then take two or three entries.
             piece_bytes: 200,

@@ -12,19 +12,21 @@ use crate::links::{
     state::{CARRIER_IDLE_TIMEOUT, LinksState},
     transport::carrier::{Carrier, REPLY_TIMEOUT, with_timeout},
 };
-use disco_model::base::ids::NodeId;
+use disco_model::base::{ids::NodeId, limits::DEVICE_RETRY_MS_MAX};
 use smol::Task;
 use std::{
     collections::BTreeMap,
     io::{self, ErrorKind},
     rc::Rc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 /// The wait after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// On a device, that wait doubles up to this time while the failures follow each other.
+const DEVICE_RETRY_DELAY_MAX: Duration = Duration::from_millis(DEVICE_RETRY_MS_MAX);
 /// An unused offer is replaced after this time, shortly before the other node would close the
-/// carrier.
+/// carrier. A device's offer stays until it is used.
 const OFFER_LIFETIME: Duration = CARRIER_IDLE_TIMEOUT.saturating_sub(Duration::from_secs(10));
 
 /// The async tasks that offer carriers, one for each node and address.
@@ -47,8 +49,14 @@ impl CarrierOffers {
 /// Lets `node` reach this node, which accepts no incoming connections. Keeps one unused carrier (a
 /// TLS connection) open to `node`, and as soon as `node` uses it, serves it and opens the next one.
 async fn keep_offering(shared: Rc<LinksState>, node: NodeId, address: String) {
+    let mut delay = RETRY_DELAY;
     loop {
-        match offer(&shared, node, &address).await {
+        let began = Instant::now();
+        let offered = offer(&shared, node, &address).await;
+        if offered.is_ok() || began.elapsed() > DEVICE_RETRY_DELAY_MAX {
+            delay = RETRY_DELAY;
+        }
+        match offered {
             Ok((carrier, first_message)) => {
                 let state = shared.clone();
                 // A broken carrier is normal when the other node or a task stops.
@@ -68,7 +76,10 @@ async fn keep_offering(shared: Rc<LinksState>, node: NodeId, address: String) {
             Err(error) if error.kind() == ErrorKind::TimedOut => {}
             Err(error) => {
                 log::debug!("cannot offer a connection to {address}: {error}");
-                async_io::Timer::after(RETRY_DELAY).await;
+                async_io::Timer::after(delay).await;
+                if shared.keys.is_device.get() {
+                    delay = (delay * 2).min(DEVICE_RETRY_DELAY_MAX);
+                }
             }
         }
     }
@@ -82,7 +93,11 @@ async fn offer(
 ) -> io::Result<(Carrier, (FrameKind, Vec<u8>))> {
     let carrier = Carrier::connect(&shared.keys, node, address).await?;
     carrier.send_control(&shared.buffers, FrameKind::Offer, &[]).await?;
-    let first = with_timeout(OFFER_LIFETIME, carrier.next_message(&shared.buffers)).await?;
+    let first = if carrier.is_from_device() {
+        carrier.next_message(&shared.buffers).await?
+    } else {
+        with_timeout(OFFER_LIFETIME, carrier.next_message(&shared.buffers)).await?
+    };
     Ok((carrier, first))
 }
 

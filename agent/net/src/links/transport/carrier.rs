@@ -11,7 +11,7 @@ use super::{
     keys::Keys,
 };
 use crate::links::messages::FrameKind;
-use disco_model::base::ids::NodeId;
+use disco_model::base::{ids::NodeId, limits::DEVICE_HEARTBEAT_MS};
 use disco_pki::{ExpectedServer, Identity, Subject};
 use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
 use proto::{LINK_GREETING, SERVER_NAME};
@@ -35,6 +35,8 @@ use std::{
 /// The protocol's name in the TLS handshake (ALPN). Each protocol between nodes has its own name,
 /// so no node confuses two protocols.
 const PROTOCOL: &[u8] = b"disco-link/1";
+/// The same protocol, under the name that a device prefers. It tells the other node to save traffic.
+const DEVICE_PROTOCOL: &[u8] = b"disco-device-link/1";
 /// The time limits for connecting to one address, and for a TLS handshake.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,6 +48,15 @@ const HANDSHAKE_BYTES_MAX: usize = 16 * 1024;
 /// If sent data is not acknowledged within this time, the connection is considered broken, for
 /// example because a cable was pulled.
 const USER_TIMEOUT_MS: u32 = 15_000;
+/// A carrier is probed after this much silence, and then at this interval.
+const KEEPALIVE: Duration = Duration::from_secs(5);
+/// The silence before a probe on a device's carrier. The device's probes keep its router from
+/// forgetting the connection, so the server's can be rarer.
+const KEEPALIVE_ON_DEVICE: Duration = Duration::from_millis(DEVICE_HEARTBEAT_MS);
+const KEEPALIVE_TO_DEVICE: Duration = Duration::from_millis(2 * DEVICE_HEARTBEAT_MS);
+/// Replaces `USER_TIMEOUT_MS` on a device's carrier. The kernel counts the silence before the first
+/// probe too, so with less, one lost probe would end the connection.
+const DEVICE_USER_TIMEOUT_MS: u32 = 120_000;
 /// How many messages may wait in `Carrier::queued_messages`.
 const QUEUED_MESSAGES_MAX: usize = 4;
 
@@ -81,6 +92,14 @@ impl Tls {
         let Some([certificate, ..]) = tls.peer_certificates() else { return Ok(None) };
         let identity = Identity::read(certificate).map_err(io::Error::other)?;
         Ok(Some(identity.subject))
+    }
+
+    fn is_from_device(&self) -> bool {
+        let protocol = match self {
+            Tls::Client(tls) => tls.alpn_protocol(),
+            Tls::Server(tls) => tls.alpn_protocol(),
+        };
+        protocol == Some(DEVICE_PROTOCOL)
     }
 
     /// Processes the `received` handshake bytes, and appends any reply to `outgoing`. Returns how
@@ -175,13 +194,16 @@ impl Carrier {
             let mut settings: ClientConfig =
                 (*keys.trust()?.client_tls(ExpectedServer::Node(node))).clone();
             settings.alpn_protocols = vec![PROTOCOL.to_vec()];
+            if keys.is_device.get() {
+                settings.alpn_protocols.push(DEVICE_PROTOCOL.to_vec());
+            }
             let name = SERVER_NAME.try_into().map_err(io::Error::other)?;
             let tls = UnbufferedClientConnection::new(Arc::new(settings), name)
                 .map_err(io::Error::other)?;
             run_handshake(&socket, Tls::Client(Box::new(tls))).await
         };
         let (tls, unprocessed) = Box::pin(with_timeout(HANDSHAKE_TIMEOUT, handshake)).await?;
-        Carrier::new(socket, node, tls, unprocessed)
+        Carrier::new(keys, socket, node, tls, unprocessed)
     }
 
     /// Accepts a connection from the process on another node, after that process has sent its
@@ -214,7 +236,7 @@ impl Carrier {
         let _permit = keys.incoming_handshakes.acquire().await;
         let handshake = async {
             let mut settings: ServerConfig = (*keys.trust()?.server_tls()).clone();
-            settings.alpn_protocols = vec![PROTOCOL.to_vec()];
+            settings.alpn_protocols = vec![DEVICE_PROTOCOL.to_vec(), PROTOCOL.to_vec()];
             let tls =
                 UnbufferedServerConnection::new(Arc::new(settings)).map_err(io::Error::other)?;
             run_handshake(&socket, Tls::Server(Box::new(tls))).await
@@ -223,7 +245,7 @@ impl Carrier {
 
         // The client's certificate must belong to a node.
         match tls.client_subject()? {
-            Some(Subject::Node(node)) => Carrier::new(socket, node, tls, unprocessed),
+            Some(Subject::Node(node)) => Carrier::new(keys, socket, node, tls, unprocessed),
             _ => Err(io::Error::new(
                 ErrorKind::PermissionDenied,
                 "only nodes of this cluster can connect for links",
@@ -234,17 +256,23 @@ impl Carrier {
     /// Wraps a connection whose TLS handshake is complete. `unprocessed` holds any bytes that
     /// arrived after the handshake.
     fn new(
+        keys: &Keys,
         socket: Async<TcpStream>,
         node: NodeId,
         tls: Tls,
         unprocessed: Vec<u8>,
     ) -> io::Result<Carrier> {
         socket.get_ref().set_nodelay(true)?;
-        sockopt::set_tcp_user_timeout(&socket, USER_TIMEOUT_MS)?;
         // Keepalive detects the loss of the other node while no data flows.
+        let keepalive = match (keys.is_device.get(), tls.is_from_device()) {
+            (true, _) => KEEPALIVE_ON_DEVICE,
+            (false, true) => KEEPALIVE_TO_DEVICE,
+            (false, false) => KEEPALIVE,
+        };
+        sockopt::set_tcp_user_timeout(&socket, user_timeout_ms(keepalive))?;
         sockopt::set_socket_keepalive(&socket, true)?;
-        sockopt::set_tcp_keepidle(&socket, Duration::from_secs(5))?;
-        sockopt::set_tcp_keepintvl(&socket, Duration::from_secs(5))?;
+        sockopt::set_tcp_keepidle(&socket, keepalive)?;
+        sockopt::set_tcp_keepintvl(&socket, KEEPALIVE)?;
 
         Ok(Carrier {
             socket,
@@ -258,6 +286,17 @@ impl Carrier {
             unsent: RefCell::default(),
             queued_messages: RefCell::default(),
         })
+    }
+
+    /// Whether a device has opened this carrier, and both ends know that.
+    pub(in crate::links) fn is_from_device(&self) -> bool {
+        self.tls.borrow().is_from_device()
+    }
+
+    /// Whether an unused carrier is still open. Nothing arrives on it except its end.
+    pub(in crate::links) fn is_open(&self) -> bool {
+        let peeked = self.socket.get_ref().peek(&mut [0]);
+        peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     }
 
     /// Abandons TLS, and returns the TCP connection for another use.
@@ -665,12 +704,18 @@ fn decrypt_step<Data>(
     Ok((discard, call_again))
 }
 
+/// Returns the `TCP_USER_TIMEOUT` of a carrier that is probed after this much silence.
+fn user_timeout_ms(keepalive: Duration) -> u32 {
+    if keepalive > KEEPALIVE { DEVICE_USER_TIMEOUT_MS } else { USER_TIMEOUT_MS }
+}
+
 /// Keeps the kernel from closing a connection whose reader merely pauses. `TCP_USER_TIMEOUT` also
 /// expires while the peer's receive window is closed, so this function checks the window regularly
 /// and disables the timeout while it is closed. Returns only on an error.
 pub(in crate::links) async fn tolerate_paused_reader(socket: &Async<TcpStream>) -> io::Result<()> {
     const CHECK_INTERVAL_MS: u64 = USER_TIMEOUT_MS as u64 / 3;
     const NO_TIMEOUT: u32 = 0;
+    let usual_timeout_ms = user_timeout_ms(sockopt::tcp_keepidle(socket)?);
     loop {
         // All connections check at the same moment, so that an idle process wakes only once.
         let since_last_check_ms = disco_os::wall_clock::wall_ms() % CHECK_INTERVAL_MS;
@@ -678,7 +723,7 @@ pub(in crate::links) async fn tolerate_paused_reader(socket: &Async<TcpStream>) 
             .await;
 
         let is_window_closed = disco_os::syscall::waits_for_reader(socket)?;
-        let timeout_ms = if is_window_closed { NO_TIMEOUT } else { USER_TIMEOUT_MS };
+        let timeout_ms = if is_window_closed { NO_TIMEOUT } else { usual_timeout_ms };
         sockopt::set_tcp_user_timeout(socket, timeout_ms)?;
     }
 }

@@ -26,6 +26,8 @@ pub(in crate::links) struct Keys {
     pub incoming_handshakes: Semaphore,
     pub outgoing_handshakes: Semaphore,
     pub dialer: Dialer,
+    /// Whether this node is a device, which it says in its handshakes.
+    pub is_device: Cell<bool>,
     unverified_peers: RefCell<Vec<IpAddr>>,
     files: KeyFiles,
     certificate: PathBuf,
@@ -42,6 +44,7 @@ impl Keys {
             incoming_handshakes: Semaphore::new(HANDSHAKES_MAX),
             outgoing_handshakes: Semaphore::new(OUTGOING_HANDSHAKES_MAX),
             dialer: Dialer::default(),
+            is_device: Cell::new(false),
             unverified_peers: RefCell::default(),
             files: KeyFiles::new(folder),
             certificate: folder.join("node.crt"),

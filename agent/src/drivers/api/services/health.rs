@@ -70,8 +70,9 @@ impl NodeHealth {
         let api = &self.0;
         if !api.authorizer.is_manager(api.node) {
             // A worker may not read the cluster's state, so check when a leader last answered its
-            // report.
-            return api.last_orders.at().is_some_and(|at| at.elapsed() < ORDERS_AGE_MAX);
+            // report. A device rarely reports, but keeps a line to the leader.
+            return api.peers.has_standby_line()
+                || api.last_orders.at().is_some_and(|at| at.elapsed() < ORDERS_AGE_MAX);
         }
         // Send a read that is not `stale`, so that a majority of the managers must confirm the
         // leader. To keep it cheap, ask for events after the highest possible id, of which there

@@ -186,12 +186,20 @@ impl Peer for PeerService {
                     &authorities,
                     leave_seat,
                 );
-                let reply =
-                    v1::ReportReply { log: codec::encode(&log), calls_back, lease, ..reply };
+                let is_device = orders.links.is_device;
+                let reply = v1::ReportReply {
+                    log: codec::encode(&log),
+                    calls_back,
+                    lease,
+                    keeps_standby_line: is_device,
+                    ..reply
+                };
 
                 // Use editions only for a reply that leaves out the routing tables. A reply with
-                // the tables is large and never repeats, so the caller need not cache it.
-                let may_repeat = orders.tables.is_some_and(|tables| tables.are_left_out);
+                // the tables is large and never repeats, so the caller need not cache it. A
+                // device always gets its tables, which are small.
+                let may_repeat =
+                    is_device || orders.tables.is_some_and(|tables| tables.are_left_out);
                 Ok(Response::new(match known_edition {
                     Some(edition) if may_repeat => unchanged_replies::abridge(reply, edition),
                     _ => reply,
@@ -238,7 +246,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Done>,
     ) -> Result<Response<Self::CallbacksStream>, Status> {
-        let from = self.0.authorizer.node_or_device(&request)?;
+        let from = self.0.authorizer.node(&request)?;
         // Allow callbacks only for a node that the leader cannot reach. Otherwise an attacker with
         // a copy of a node's key could connect from any address and receive that node's requests.
         let status = self.0.leaders_status(Principal::Node(self.0.node)).await?;
@@ -255,8 +263,24 @@ impl Peer for PeerService {
             .map(|id| Ok(v1::CallbackRequest { id: id.to_vec() }));
         let (api, (caller, _)) = (self.0.clone(), crate::drivers::api::split_caller(request));
         Ok(Response::new(logs::while_allowed(Box::pin(requests), move || {
-            api.authorizer.node_or_device(&caller).map(drop)
+            api.authorizer.node(&caller).map(drop)
         })))
+    }
+
+    /// Asks a device, over its standby line to this leader, to connect to the calling manager.
+    async fn ring_device(
+        &self,
+        request: Request<v1::RingRequest>,
+    ) -> Result<Response<Done>, Status> {
+        let manager = self.0.authorizer.manager(&request, "reach devices")?;
+        let request = request.into_inner();
+        let device = from_proto::node_id(&request.device)?;
+        let id = request
+            .id
+            .try_into()
+            .map_err(|_| refusal::refuse("invalid", "the id of a callback has the wrong length"))?;
+        self.0.peers.ring_device(device, manager, id).await;
+        Ok(Response::new(Done {}))
     }
 
     type TaskLogsStream = logs::Lines;

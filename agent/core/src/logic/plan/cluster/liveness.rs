@@ -4,10 +4,16 @@
 //! distinguish the two, so a node counts as lost only after a silence of `lost_after_ms`. If the
 //! provider reports that the machine has stopped, that is better evidence, so the node is marked as
 //! lost at once.
+//!
+//! A device sends a heartbeat only every 45 s, so it may be silent for much longer, unless the
+//! leader has woken it.
 
 use crate::logic::plan::{Decision, PlanInput};
 use disco_model::{
-    base::{ids::NodeId, limits::HANGS_AFTER_MS},
+    base::{
+        ids::NodeId,
+        limits::{DEVICE_LOST_AFTER_MS, DEVICE_WAKES_WITHIN_MS, HANGS_AFTER_MS},
+    },
     cluster::node::{NodeRecord, NodeState},
     command::Command,
     machines::instance::{InstanceDesired, InstanceState},
@@ -42,14 +48,22 @@ fn observed_state(input: &PlanInput, node: &NodeRecord) -> (NodeState, String) {
     }
     let announced_stop = input.observed.departures.contains(node.id);
     let is_unreachable = input.observed.is_unreachable(node.id);
-    if announced_stop && (is_unreachable || silent_ms > input.lost_after_ms) {
+    let is_overdue = if node.is_device() {
+        let woken_at = input.observed.silent_since(node.id, input.state);
+        silent_ms > DEVICE_LOST_AFTER_MS
+            || woken_at.is_some_and(|at| input.now.mono > at + DEVICE_WAKES_WITHIN_MS)
+    } else {
+        silent_ms > input.lost_after_ms
+    };
+    if announced_stop && (is_unreachable || is_overdue) {
         return (NodeState::Lost, "it was stopped".into());
     }
-    if silent_ms > input.lost_after_ms {
+    if is_overdue {
         return match node.state {
             // The node has not reported yet, so it may still be starting. If the start takes too
             // long, `machines/node_count.rs` replaces the machine or `joiners.rs` removes the node.
-            NodeState::Joining => (NodeState::Joining, String::new()),
+            // A device may just have been switched off.
+            NodeState::Joining if !node.is_device() => (NodeState::Joining, String::new()),
             NodeState::Lost => (NodeState::Lost, node.lost_reason.clone()),
             _ => (NodeState::Lost, format!("silent for {:.1} s", silent_ms as f64 / 1000.0)),
         };

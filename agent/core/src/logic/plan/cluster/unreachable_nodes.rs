@@ -23,7 +23,7 @@ use disco_model::{
 };
 use std::{collections::BTreeMap, net::SocketAddr};
 
-/// Tests, when due, whether the leader can connect to each node that is sending messages. A node
+/// Tests, when due, whether the leader can connect to each server that is sending messages. A node
 /// behind NAT can report and run tasks, but cannot be a manager.
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let now = input.now.mono;

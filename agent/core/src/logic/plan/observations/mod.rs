@@ -106,6 +106,8 @@ pub struct LeaderObservations {
     /// yet which of the two is right.
     pub is_time_in_doubt: bool,
     heard: BTreeMap<NodeId, u64>,
+    /// The devices that were woken and have not fetched their orders yet, and since when.
+    pub woken: BTreeMap<NodeId, u64>,
     unreachable: BTreeSet<NodeId>,
     reach: Reachability,
     calls_in_progress: BTreeMap<CallKey, RunningCall>,
@@ -199,6 +201,16 @@ impl LeaderObservations {
     /// time when it began to lead.
     pub(crate) fn heard_at(&self, node: NodeId) -> u64 {
         self.heard.get(&node).copied().unwrap_or(self.since)
+    }
+
+    /// Since when this leader has expected a report from the node. A server owes one after each
+    /// message, and a device only after it was woken.
+    pub(crate) fn silent_since(&self, node: NodeId, state: &State) -> Option<u64> {
+        if state.is_device(node) {
+            self.woken.get(&node).copied()
+        } else {
+            Some(self.heard_at(node))
+        }
     }
 
     /// Records whether the node is about to stop.
@@ -447,6 +459,7 @@ impl LeaderObservations {
         self.round_trips.retain(|node, _| state.nodes.contains_key(node));
         self.task_users.retain(|node, _| state.nodes.contains_key(node));
         self.heard.retain(|node, _| state.nodes.contains_key(node));
+        self.woken.retain(|node, _| state.nodes.contains_key(node));
         self.unreachable.retain(|node| state.nodes.contains_key(node));
         self.reach.watch(state);
     }

@@ -15,8 +15,8 @@ use std::sync::Arc;
 pub(in crate::logic::replica) struct CertificateTrust {
     /// The list that was last sent to the drivers.
     access: Option<Arc<AllowedCallers>>,
-    /// The applied index at which a leader made that list, if only reports have arrived since. They
-    /// do not change it.
+    /// The applied index at which a leader made that list, if only reports, heartbeats and ticks have
+    /// arrived since. They do not change it.
     pub(in crate::logic::replica) holds_at: Option<u64>,
     /// The state of this node's certificates, as the drivers report it.
     certificate_status: Option<CertificateStatus>,

@@ -2,7 +2,7 @@
 //! that this node must run.
 //!
 //! Workers send a report about once a second. Raft members normally send none, because Raft's
-//! messages already keep them in contact with the leader.
+//! messages already keep them in contact with the leader. Devices rarely send one (`devices/`).
 
 use super::{
     manager_addresses::MovedManagers,
@@ -12,8 +12,9 @@ use super::{
 use crate::logic::{
     raft::{Membership, RaftNode},
     replica::{
-        Config, Replica, machines::provider_checks::ProviderChecks,
-        network::peer_probes::PeerProbes, reported_list::ReportedList,
+        Config, Replica, devices::report_timing::ReportTiming,
+        machines::provider_checks::ProviderChecks, network::peer_probes::PeerProbes,
+        reported_list::ReportedList,
     },
     state::State,
 };
@@ -85,6 +86,7 @@ pub(in crate::logic::replica) struct LeaderContact {
     /// The last leader that answered a report from this process.
     answered_by: Option<NodeId>,
     answered_at: u64,
+    device_timing: ReportTiming,
     pub(in crate::logic::replica) probes: PeerProbes,
     pub(in crate::logic::replica) provider_checks: ProviderChecks,
     pub(in crate::logic::replica) old_processes: ReportedList<OldProcess>,
@@ -92,7 +94,8 @@ pub(in crate::logic::replica) struct LeaderContact {
     pub(in crate::logic::replica) conditions: ReportedList<NodeCondition>,
     /// See `NodeReport::released_tasks`.
     pub(in crate::logic::replica) released: ReportedList<TaskNumber>,
-    /// When an extra report is due, because a drain or visitors wait for it.
+    /// When an extra report is due: a drain or visitors wait for it, or this node is a device that
+    /// has news or was woken.
     pub(in crate::logic::replica) report_again_at: Option<u64>,
     /// The newest measurement of this node's memory, if there is one.
     pub(in crate::logic::replica) memory: ReportedList<NodeMemory>,
@@ -331,6 +334,17 @@ impl LeaderContact {
         self.next_report = now.mono + if leads { LEADER_ASKS_EVERY_MS } else { REPORT_INTERVAL_MS };
     }
 
+    /// Records that a report with all lists is on its way to the leader of `term`.
+    fn record_lists_sent(&mut self, term: u64) {
+        self.conditions.record_sent(term);
+        self.probes.unreached.record_sent(term);
+        self.provider_checks.reported.record_sent(term);
+        self.released.record_sent(term);
+        self.network_limits.record_sent(term);
+        self.memory.record_sent(term);
+        self.old_processes.record_sent(term);
+    }
+
     /// Adds the duration of a report to the moving average, with a weight of one quarter.
     fn measure_round_trip(&mut self, sent_at: Option<u64>, now: u64) {
         if let Some(sent_at) = sent_at {
@@ -363,6 +377,12 @@ impl Replica {
             );
         } else {
             self.monitors.manager_search.found_leader();
+        }
+
+        if self.config.is_device {
+            let has_orders = leader.is_some() && !managers.is_empty();
+            let pause_ms = self.contact.device_timing.pause_after(has_orders, self.config.boot);
+            self.contact.next_report = self.now.mono + pause_ms;
         }
 
         if leader.is_some() {
@@ -570,6 +590,10 @@ impl Replica {
         if self.hears_leader() {
             self.monitors.manager_search.found_leader();
         }
+        if self.config.is_device && self.contact.report_again_at.is_none() {
+            self.contact.report_again_at =
+                self.contact.device_timing.news_due(self.own_report(), self.now);
+        }
         if self.outbox.has_stopped()
             || self.contact.awaits_answer(self.now.mono)
             || self.report_due().is_none_or(|at| self.now.mono < at)
@@ -579,45 +603,12 @@ impl Replica {
 
         self.contact.begin_report(self.leading.is_some(), self.now);
         let term = self.raft.consensus().map_or(0, |consensus| consensus.term());
-        let mut conditions = self.contact.conditions.send(term);
-        conditions.extend(self.contact.probes.unreached.send(term));
-        conditions.extend(self.contact.provider_checks.reported.send(term));
-        let report = NodeReport {
-            node: self.config.node,
-            boot: self.config.boot,
-            address: self.config.address.clone(),
-            cpus: self.config.cpus,
-            memory: self.config.memory,
-            newest_known_kind: self.config.reported_log_version(),
-            member: self.raft.member(),
-            tasks: self.tasks.report(self.now.mono),
-            round_trip_ms: self.contact.round_trip_ms,
-            certificate_status: self.trust.certificate_status().unwrap_or_default(),
-            wall_ms: self.now.wall,
-            task_users: self.config.task_users,
-            lacks_memory_controller: self.config.lacks_memory_controller,
-            tables_edition: self.tasks.edition(),
-            released_tasks: self.contact.released.send(term),
-            offer: Box::new(self.config.offer),
-            architecture: self.config.architecture.clone(),
-            hostname: self.config.hostname.clone(),
-            time_zone: self.config.time_zone.clone(),
-            machine_boot: self.config.machine_boot,
-            name: self.config.name.clone(),
-            labels: self.config.labels.clone(),
-            unreachable_managers: Vec::new(),
-            applied: self.tasks.newest_index(self.applied.index()),
-            is_leader: self.leading.is_some(),
-            is_departing: self.departs(),
-            is_shutting_down: self.is_shutting_down(),
-            is_duplicate: false,
-            state: self.state_facts().map(Box::new),
-            network_limits: self.contact.network_limits.send(term),
-            conditions,
-            memory_use: self.contact.memory.send(term).pop().map(Box::new),
-            docker: self.contact.docker.clone(),
-            old_processes: self.contact.old_processes.send(term),
-        };
+        self.contact.record_lists_sent(term);
+        self.tasks.record_reported(self.now.mono);
+        let report = self.own_report();
+        if self.config.is_device {
+            self.contact.device_timing.record_sent(report.clone(), self.now);
+        }
 
         // A leader has no other leader to look for, so it sends its report only to `others`.
         let try_in_order = if report.is_leader {
@@ -640,6 +631,49 @@ impl Replica {
                 .chain(possible_managers(&self.state, &self.config, self.leading.is_some()))
                 .collect(),
         });
+    }
+
+    /// Returns the report that this node would send now.
+    fn own_report(&self) -> NodeReport {
+        let mut conditions = self.contact.conditions.list().to_vec();
+        conditions.extend_from_slice(self.contact.probes.unreached.list());
+        conditions.extend_from_slice(self.contact.provider_checks.reported.list());
+        NodeReport {
+            node: self.config.node,
+            boot: self.config.boot,
+            address: self.config.address.clone(),
+            cpus: self.config.cpus,
+            memory: self.config.memory,
+            newest_known_kind: self.config.reported_log_version(),
+            member: self.raft.member(),
+            tasks: self.tasks.seen(),
+            round_trip_ms: self.contact.round_trip_ms,
+            certificate_status: self.trust.certificate_status().unwrap_or_default(),
+            wall_ms: self.now.wall,
+            task_users: self.config.task_users,
+            lacks_memory_controller: self.config.lacks_memory_controller,
+            tables_edition: self.tasks.edition(),
+            released_tasks: self.contact.released.list().to_vec(),
+            offer: Box::new(self.config.offer),
+            architecture: self.config.architecture.clone(),
+            hostname: self.config.hostname.clone(),
+            time_zone: self.config.time_zone.clone(),
+            machine_boot: self.config.machine_boot,
+            name: self.config.name.clone(),
+            labels: self.config.labels.clone(),
+            unreachable_managers: Vec::new(),
+            applied: self.tasks.newest_index(self.applied.index()),
+            is_leader: self.leading.is_some(),
+            is_departing: self.departs(),
+            is_shutting_down: self.is_shutting_down(),
+            is_duplicate: false,
+            state: self.state_facts().map(Box::new),
+            network_limits: self.contact.network_limits.list().to_vec(),
+            conditions,
+            memory_use: self.contact.memory.list().last().cloned().map(Box::new),
+            docker: self.contact.docker.clone(),
+            old_processes: self.contact.old_processes.list().to_vec(),
+        }
     }
 
     /// Returns when the node must wake up to send a report, or to stop waiting for an answer.

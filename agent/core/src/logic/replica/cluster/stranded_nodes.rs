@@ -36,7 +36,7 @@ pub(in crate::logic::replica) struct StrandedNodes {
 }
 
 impl StrandedNodes {
-    /// Runs on the leader, and regularly tells each lost node the leader's address. If all managers
+    /// Runs on the leader, and regularly tells each lost server the leader's address. If all managers
     /// were replaced while a node was away, it could not find the cluster otherwise.
     pub(in crate::logic::replica) fn invite_lost_nodes(
         &mut self,
@@ -48,8 +48,7 @@ impl StrandedNodes {
         if now >= self.invites_at {
             self.invites_at = now + INVITES_EVERY_MS;
             for node in state
-                .nodes
-                .values()
+                .servers()
                 .filter(|node| node.state == NodeState::Lost && node.id != config.node)
             {
                 outbox.push(Effect::Invite {

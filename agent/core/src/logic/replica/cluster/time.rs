@@ -20,6 +20,7 @@ use crate::logic::{
     state::{State, rough_duration},
 };
 use disco_model::{
+    base::limits::DEVICE_REPORT_INTERVAL_MS,
     base::{
         codec,
         ids::{MemberId, NodeId, Now},
@@ -49,8 +50,9 @@ pub struct OldDate {
 
 pub(in crate::logic::replica) struct ClockTracker {
     clock: ClusterClock,
-    /// The time that each node's wall clock showed, and when this node received it.
-    heard: BTreeMap<NodeId, (u64, u64)>,
+    /// The time that each node's wall clock showed, when this node received it, and for how long
+    /// that reading counts.
+    heard: BTreeMap<NodeId, (u64, u64, u64)>,
     /// Since when most voters' clocks have shown an earlier time than the cluster's.
     early_since: Option<u64>,
     /// When this process started, if its wall clock was then earlier than the newest stored time.
@@ -106,8 +108,12 @@ impl ClockTracker {
         now: u64,
     ) {
         if readings.wall_ms > 0 && state.nodes.contains_key(&node) {
-            self.heard.retain(|node, _| state.nodes.contains_key(node));
-            self.heard.insert(node, (readings.wall_ms, now));
+            // A device rarely reports, but does so whenever its clock jumps.
+            let valid_ms =
+                if state.is_device(node) { DEVICE_REPORT_INTERVAL_MS } else { HEARD_WITHIN_MS };
+            if self.heard.insert(node, (readings.wall_ms, now, valid_ms)).is_none() {
+                self.heard.retain(|node, _| state.nodes.contains_key(node));
+            }
         }
         if readings.cluster_ms > 0 && !leads {
             self.clock.follow(readings.cluster_ms, now);
@@ -270,9 +276,9 @@ impl ClockTracker {
         if node == config.node {
             return Some(now.wall);
         }
-        let (wall, at) = self.heard.get(&node)?;
+        let (wall, at, valid_ms) = self.heard.get(&node)?;
         let ago = now.mono - at;
-        (ago < HEARD_WITHIN_MS).then_some(wall + ago)
+        (ago < *valid_ms).then_some(wall + ago)
     }
 }
 

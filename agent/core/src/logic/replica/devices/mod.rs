@@ -1,3 +1,5 @@
 //! What a node does for devices, or as a device.
 
+pub(super) mod report_timing;
 mod upgrades;
+pub(super) mod waking;

@@ -14,6 +14,7 @@ use super::{
         state_mismatches::StateMismatches,
     },
     config::authority,
+    devices::waking::DeviceAnswers,
     heartbeat::Heartbeat,
     proposals::{ProposeError, forget_clients},
     reports::ReportRateLimits,
@@ -41,6 +42,8 @@ const PLAN_WAITS_MS: u64 = 200;
 /// Each node beyond this number adds a millisecond to the minimum pause between two plans. A plan
 /// scans the whole cluster, so planning after every report would take quadratic time.
 const NODES_WITHOUT_PAUSE: usize = 16;
+/// For that pause, this many devices count as one node, because they rarely report.
+const DEVICES_PER_PAUSE_MS: usize = 4;
 /// Each starting or stopping task beyond this number adds a millisecond to the pause between plans,
 /// up to a limit. One plan then handles the changes of many tasks.
 const CHANGING_TASKS_WITHOUT_PAUSE: usize = 40;
@@ -69,6 +72,7 @@ pub(super) struct LeaderState {
     clock_correction_index: u64,
     /// How many more log entries the reports of other nodes may cause.
     pub(super) rate_limits: ReportRateLimits,
+    pub(super) devices: DeviceAnswers,
     /// Nodes that are configured with labels that their token does not allow, each with the reason
     /// as text.
     pub(super) refused_labels: BTreeMap<NodeId, String>,
@@ -123,6 +127,7 @@ impl LeaderState {
             pause_ms: 0,
             clock_correction_index: clock_correction.unwrap_or(0),
             rate_limits: ReportRateLimits::default(),
+            devices: DeviceAnswers::default(),
             refused_labels: BTreeMap::new(),
             old_processes: BTreeMap::new(),
             network_limits: BTreeMap::new(),
@@ -162,9 +167,9 @@ impl LeaderState {
         self.observed.record_reaches_leader(node, has_way_back, now);
     }
 
-    /// Whether this leader has tried to call the node, and could not.
+    /// Whether this leader has tried to call the node, and could not. It never calls a device.
     pub(super) fn cannot_call(&self, node: &NodeRecord) -> bool {
-        self.observed.reach().obstacle(node).is_some()
+        node.is_device() || self.observed.reach().obstacle(node).is_some()
     }
 
     /// Records a node's report that it is no longer the Raft member `member`.
@@ -212,7 +217,7 @@ impl LeaderState {
             // period.
             self.observed.watch_voters(group.voters, now);
         }
-        self.queued.drain(..).filter(|command| self.rate_limits.take(command, now)).collect()
+        self.queued.drain(..).filter(|command| self.rate_limits.take(command, state, now)).collect()
     }
 
     /// Returns the minimum pause between two plans. A plan scans the whole cluster, so a large or
@@ -230,7 +235,8 @@ impl LeaderState {
         let task_pause_ms = (base_pause_ms * service_factor).min(PLAN_EVERY_MS as usize);
 
         // Likewise, each node above a threshold counts 1 ms. The longer of the two pauses applies.
-        let node_pause_ms = state.nodes.len().saturating_sub(NODES_WITHOUT_PAUSE);
+        let nodes = state.servers().count() + state.devices().count() / DEVICES_PER_PAUSE_MS;
+        let node_pause_ms = nodes.saturating_sub(NODES_WITHOUT_PAUSE);
         node_pause_ms.max(task_pause_ms) as u64
     }
 

@@ -91,9 +91,10 @@ impl PeerProbes {
 
 impl Replica {
     /// Starts a round of probes if one is due. This needs no deadline, because Raft's ticks or the
-    /// reports wake a node often enough.
+    /// reports wake a node often enough. A device saves that traffic.
     pub(in crate::logic::replica) fn probe_peers_if_due(&mut self) {
-        if !self.contact.probes.is_due(self.now.mono) || self.outbox.has_stopped() {
+        let is_due = !self.config.is_device && self.contact.probes.is_due(self.now.mono);
+        if !is_due || self.outbox.has_stopped() {
             return;
         }
         let peers = match self.followed_leader() {

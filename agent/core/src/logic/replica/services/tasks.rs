@@ -348,11 +348,10 @@ impl NodeTasks {
         self.supervisor.task_reports()
     }
 
-    /// The state of this node's tasks, for a report.
-    pub(in crate::logic::replica) fn report(&mut self, now: u64) -> Vec<TaskReport> {
+    /// Records that a report with the current state of this node's tasks is on its way.
+    pub(in crate::logic::replica) fn record_reported(&mut self, now: u64) {
         self.reported = self.supervisor.task_reports();
         self.reported_at = now;
-        self.reported.clone()
     }
 
     /// Returns when this node must next report to the leader about its tasks, or `None` if there is

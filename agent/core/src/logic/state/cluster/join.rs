@@ -12,7 +12,7 @@ use disco_model::{
     base::{
         duration::DAY_MS,
         ids::{NodeId, OperationId},
-        limits::{LABELS_MAX, NAME_BYTES_MAX, REMOVED_NODES_KEPT, TOKENS_MAX},
+        limits::{DEVICES_MAX, LABELS_MAX, NAME_BYTES_MAX, TOKENS_MAX},
         shell,
     },
     cluster::{
@@ -188,13 +188,21 @@ impl State {
         if self.nodes.values().any(|node| node.public_key == joiner.public_key) {
             return Err(CommandOutcome::refused("taken", "another node has this key".into()));
         }
+        // Devices and servers have separate limits, so that devices never keep a server out.
+        let is_device = self.device_token(credential).is_some();
+        if is_device && self.devices().count() >= DEVICES_MAX {
+            let reason = format!(
+                "a cluster has at most {DEVICES_MAX} devices; remove one with `disco node rm`"
+            );
+            return Err(CommandOutcome::refused("limit", reason));
+        }
         let max = self.capacity().nodes;
-        if self.nodes.len() >= max {
+        if !is_device && self.servers().count() >= max {
             return Err(CommandOutcome::because(RefusalReason::TooManyNodes { max }));
         }
         // These numbers are versions of the Raft log's format. A device never reads the log, and
         // upgrades itself once it has joined.
-        let needed = if self.device_token(credential).is_some() {
+        let needed = if is_device {
             kinds::DEVICES
         } else {
             self.kinds_in_use
@@ -375,7 +383,7 @@ impl State {
         // Remember the id, so that the node cannot join again with its old data.
         let node = self.nodes.remove(&id).expect("just seen");
         self.removed.push_back(id);
-        if self.removed.len() > REMOVED_NODES_KEPT {
+        if self.removed.len() > self.capacity().removed_nodes {
             self.removed.pop_front();
         }
         // Earlier releases always use the second text, so the first waits until the cluster is

@@ -199,7 +199,10 @@ impl Replica {
         let Some(leading) = &self.leading else { return false };
         let Some((name, _)) = self.state.volume_by_number(volume) else { return false };
         let mut others = self.state.nodes_for_backup(name).filter(|it| *it != self.config.node);
-        others.any(|node| leading.observed.heard_at(node) + REPORT_INTERVAL_MS <= self.now.mono)
+        let silent_since = |node| leading.observed.silent_since(node, &self.state);
+        others.any(|node| {
+            silent_since(node).is_some_and(|at| at + REPORT_INTERVAL_MS <= self.now.mono)
+        })
     }
 
     /// Whether the backup of `volume` may be tried again while a node frees disk space.
