@@ -18,7 +18,7 @@ use disco_model::{
     cluster::{condition::NodeCondition, node::is_address},
     command::Command,
     io::ClockReadings,
-    network::{link::LinkTable, table::NetworkLimit},
+    network::table::NetworkLimit,
     problem::Problem,
     query::{Answer, LogFacts, NodeReport},
     report::DOUBLED,
@@ -427,8 +427,11 @@ impl Replica {
         lease: Option<u64>,
         cached_edition: Option<u64>,
     ) -> Box<NodeOrders> {
+        // A device gets nothing that depends on other devices or on other projects. Its tables are
+        // small, so they need no edition.
         if self.state.is_device(node) {
-            return self.desired_state_for_device(node, cached_edition);
+            let released_tasks = self.released_tasks_of(node);
+            return Box::new(NodeOrders { released_tasks, ..self.orders_for(node) });
         }
         // The edition is a hash of this process's random id (`boot`), its term and a change
         // counter.
@@ -452,24 +455,6 @@ impl Replica {
             report_again_ms: self.report_again_ms(node),
             ..desired
         })
-    }
-
-    /// Like `desired_state_for`, but with nothing that depends on other devices or on other
-    /// projects. So the edition is a hash of the device's own tables.
-    fn desired_state_for_device(
-        &self,
-        device: NodeId,
-        cached_edition: Option<u64>,
-    ) -> Box<NodeOrders> {
-        let mut orders = Box::new(self.orders_for(device));
-        let edition = codec::fingerprint(&codec::encode(&orders.links));
-        let are_left_out = cached_edition == Some(edition);
-        if are_left_out {
-            *orders.links = LinkTable::default();
-        }
-        orders.tables = Some(TableEditions { edition, are_left_out });
-        orders.released_tasks = self.released_tasks_of(device);
-        orders
     }
 
     /// Proposes to record the node's architecture and host name, and the name and the labels from

@@ -263,13 +263,13 @@ fn enrol(world: &mut World, role: Role, id: u64) {
         panic!("the token is not created");
     };
     join(world, token.splitn(3, '-').nth(2).expect("three parts"), id);
-    orders(world, id, None);
+    orders(world, id);
     world.advance(500);
 }
 
-fn orders(world: &mut World, id: u64, edition: Option<u64>) -> NodeOrders {
+fn orders(world: &mut World, id: u64) -> NodeOrders {
     let wall = world.now.wall;
-    report_of(world, id, 1 << 30, wall, |report| report.tables_edition = edition)
+    report_of(world, id, 1 << 30, wall, |_| ())
 }
 
 #[test]
@@ -279,16 +279,14 @@ fn the_answer_to_a_device_does_not_depend_on_other_devices() {
     world.advance(10_000);
     world.set("page", on_devices(member()));
     enrol(&mut world, Role::Device, 2);
-    let before = orders(&mut world, 2, None);
+    let before = orders(&mut world, 2);
     assert_eq!((before.tasks.len(), &before.projects), (1, &None));
     assert_eq!(before.ingress, Box::default());
 
     enrol(&mut world, Role::Device, 3);
-    let after = orders(&mut world, 2, None);
-    assert_eq!(NodeOrders { index: before.index, ..after }, before);
+    let after = orders(&mut world, 2);
+    assert_eq!(after, before);
     assert_eq!(nodes_in(&before.links), [SERVER, SHOP].into());
-    let tables = orders(&mut world, 2, before.tables.map(|tables| tables.edition)).tables;
-    assert!(tables.is_some_and(|tables| tables.are_left_out));
 }
 
 #[test]
@@ -298,7 +296,7 @@ fn the_leader_relays_between_a_device_and_a_hidden_server_but_not_between_device
     for (role, id) in [(Role::Device, 2), (Role::Device, 3), (Role::Worker, 4)] {
         enrol(&mut world, role, id);
     }
-    assert_eq!(orders(&mut world, 2, None).links.relay, None);
+    assert_eq!(orders(&mut world, 2).links.relay, None);
 
     let hidden = NodeId(4);
     let obstacle = Some(UnreachableCause::NoConnection);
@@ -307,7 +305,7 @@ fn the_leader_relays_between_a_device_and_a_hidden_server_but_not_between_device
         address: "127.0.0.4:1".into(),
         obstacle,
     });
-    let relay = orders(&mut world, 2, None).links.relay.expect("a server is hidden");
+    let relay = orders(&mut world, 2).links.relay.expect("a server is hidden");
     assert_eq!((relay.node, relay.leads_to), (SERVER, vec![hidden]));
 
     let relayed_devices = vec![SHOP, NodeId(3)];

@@ -99,7 +99,7 @@ impl Replica {
         else {
             return (answer, 0);
         };
-        (orders.index, orders.tables, orders.report_again_ms) = (0, None, None);
+        orders.index = 0;
         orders.links.is_device = true;
         *calls_back = false;
         *log = LogFacts { is_leader: true, ..LogFacts::default() };
