@@ -59,7 +59,8 @@ fn reports_within(device: &mut World, ms: u64, is_answered: bool) -> bool {
 fn measure_memory(device: &mut World, available_mib: u64, task_mib: u64) {
     let machine =
         MachineMemory { total: 1 << 30, available: available_mib << 20, ..Default::default() };
-    let runner = MemoryReport { tasks: vec![(TaskNumber(1), task_mib << 20)], ..Default::default() };
+    let runner =
+        MemoryReport { tasks: vec![(TaskNumber(1), task_mib << 20)], ..Default::default() };
     device.input(Input::Memory(Box::new(NodeMemory { machine, runner })));
 }
 

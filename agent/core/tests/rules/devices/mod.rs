@@ -1,10 +1,10 @@
 //! Tests the rules for devices, which are often off and may be stolen.
 
 mod absence;
+mod contact;
 mod guard;
 mod names;
 mod network;
-mod contact;
 mod placement;
 mod reports;
 mod upgrades;

@@ -169,12 +169,17 @@ impl Fleet {
 
     fn check_status(&mut self) {
         let began = Instant::now();
-        let answer = self.world.ask(None, Request::Read { stale: false, query: Query::Status }, 5_000);
+        let answer =
+            self.world.ask(None, Request::Read { stale: false, query: Query::Status }, 5_000);
         let Some(Answer::Read { view: QueryResult::Status(status), .. }) = answer else {
             panic!("violation: no status: {answer:?}");
         };
         let problems = &status.problems;
-        assert!(problems.is_empty(), "violation: problems: {:?}", &problems[..problems.len().min(3)]);
+        assert!(
+            problems.is_empty(),
+            "violation: problems: {:?}",
+            &problems[..problems.len().min(3)]
+        );
         let bytes = self.state().encode().len();
         println!("the status: {:.1?}, for a state of {} kB", began.elapsed(), bytes / 1000);
     }

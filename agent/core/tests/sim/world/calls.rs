@@ -618,7 +618,8 @@ impl World {
         if self.machines[host].instance.is_none() {
             // A machine started by a user gets the current seeds from DNS. A machine launched by
             // the cluster has only the seeds that it was launched with.
-            let addresses = self.hosts().into_iter().map(|host| self.machines[host].present_address());
+            let addresses =
+                self.hosts().into_iter().map(|host| self.machines[host].present_address());
             let addresses = addresses.filter(|it| !it.starts_with(SHOP_NETWORK)).cloned();
             self.machines[host].identity.seeds = addresses.map(ManagerAddress::unknown).collect();
         } else if self.network.has_moved {

@@ -202,11 +202,7 @@ impl State {
         }
         // These numbers are versions of the Raft log's format. A device never reads the log, and
         // upgrades itself once it has joined.
-        let needed = if is_device {
-            kinds::DEVICES
-        } else {
-            self.kinds_in_use
-        };
+        let needed = if is_device { kinds::DEVICES } else { self.kinds_in_use };
         if joiner.newest_known_kind < needed {
             let reason = format!(
                 "this build understands commands up to {}, the cluster uses {}",
