@@ -34,14 +34,16 @@ pub fn size(on: &Path) -> io::Result<(u64, u64)> {
 
 /// Returns how many more bytes fit on the disk that holds `on`, until `df` shows `percent` as used.
 /// As in `df`, the blocks that the file system reserves count as neither used nor free.
+/// `ignored` of the used bytes count as free.
 ///
 /// # Errors
 /// As statvfs(3).
-pub fn left_until(on: &Path, percent: u8) -> io::Result<u64> {
+pub fn left_until(on: &Path, percent: u8, ignored: u64) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(on)?;
     let [used, free] = [disk.f_blocks.saturating_sub(disk.f_bfree), disk.f_bavail]
         .map(|blocks| blocks.saturating_mul(disk.f_frsize));
-    Ok((used.saturating_add(free) / 100 * u64::from(percent)).saturating_sub(used))
+    Ok((used.saturating_add(free) / 100 * u64::from(percent))
+        .saturating_sub(used.saturating_sub(ignored)))
 }
 
 /// Returns the free bytes minus the share of the disk that must stay free.

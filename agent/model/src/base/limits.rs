@@ -457,7 +457,8 @@ pub const REPOSITORIES_PER_VOLUME_MAX: usize = 12;
 /// No update waits for a first backup of more than this. Such a backup starts by itself only if it
 /// goes to a bucket or a folder.
 pub const COPY_UNASKED_BYTES_MAX: u64 = 10 << 30;
-/// The scheduled backups of a single server never fill its own disk beyond this percentage.
+/// The scheduled backups of a single server never fill its own disk beyond this percentage, and
+/// neither do the backups of devices.
 pub const OWN_DISK_PERCENT_MAX: u8 = 80;
 /// All stored data of a repository is read back within this time, a share after each backup.
 pub const COPIES_READ_WITHIN_MS: u64 = 7 * DAY_MS;
@@ -474,8 +475,10 @@ pub(crate) const ACCEPTED_SIZES_MAX: usize = 8;
 /// Each takes 20 bytes. Backups that are subject to thinning do not count.
 pub const EARLIER_COPIES_PER_REPOSITORY_MAX: usize = 64;
 pub const EARLIER_COPIES_MAX: usize = 4096;
+/// How many earlier backups of devices the state lists in total, in addition to those of servers.
+pub const EARLIER_DEVICE_COPIES_MAX: usize = 16_384;
 /// How many backups can be subject to thinning, per repository and in total. `every: "5m"` needs
-/// about 180. Further backups stay for all of `keep`.
+/// about 180. Further backups stay for all of `keep`. Servers and devices each have this total.
 pub const THINNABLE_COPIES_PER_REPOSITORY_MAX: usize = 2048;
 pub const THINNABLE_COPIES_MAX: usize = 32_768;
 /// The shortest `on_loss.restore`. The lease of a task must outlast the election of a leader.
@@ -491,6 +494,17 @@ pub const FORECAST_TASKS_MAX: usize = 1_000;
 pub(crate) const COPY_PAUSE_MS: u64 = 10_000;
 /// How long a migration waits for the backup of another service's volume.
 pub const LINKED_BACKUP_WAIT_MS: u64 = 60_000;
+/// How long the update of a device waits for the backup of its volumes.
+pub const DEVICE_BACKUP_WAIT_MS: u64 = 120_000;
+/// How many devices make a backup at the same time.
+pub const DEVICE_BACKUPS_MAX: usize = 4;
+/// After this time, a device's backup goes on without counting towards that limit.
+pub const DEVICE_BACKUP_TURN_MS: u64 = 600_000;
+/// How many devices make a backup at the same time, including the slow ones and those whose update
+/// waits for it.
+pub const DEVICE_BACKUPS_IN_ALL_MAX: usize = 16;
+/// A device that fills a disk with its backups loses none of them that is younger than this.
+pub const DEVICE_BACKUPS_SAFE_MS: u64 = 7 * DAY_MS;
 /// The longest `backup.pause`, and the shortest `backup.every`.
 pub const COPY_PAUSE_MS_MAX: u64 = 300_000;
 pub(crate) const COPY_EVERY_MS_MIN: u64 = 60_000;

@@ -156,6 +156,10 @@ pub struct Repository {
     /// `State::backed_up_bytes`.
     #[n(42)]
     pub unscheduled_bytes: Option<u64>,
+    /// The device whose backups these are. `name`, and so the password, then has the device's id,
+    /// and no other node adds to the repository.
+    #[n(43)]
+    pub device: Option<NodeId>,
 }
 
 /// A pending request to delete unneeded data from a repository.
@@ -275,6 +279,7 @@ impl Repository {
             is_large: None,
             is_scheduled_on_own_disk: None,
             unscheduled_bytes: None,
+            device: None,
         }
     }
 
@@ -582,6 +587,9 @@ pub struct BackupOrder {
     pub reports_large: bool,
     /// Keep the disk below `OWN_DISK_PERCENT_MAX`: see [`Repository::is_scheduled_on_own_disk`].
     pub spares_disk: bool,
+    /// The volume is on a device. During a restore, a device can only read the repository. Its
+    /// backups keep a server's disk below `OWN_DISK_PERCENT_MAX`, and nothing is deleted for them.
+    pub is_on_device: bool,
     /// Other volumes are backed up in the same pause. `options` has the limit of that whole pause.
     pub shares_pause: bool,
     /// The volume's size limit in bytes.

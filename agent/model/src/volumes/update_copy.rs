@@ -84,10 +84,13 @@ impl UpdateBackup {
     }
 
     /// If the update waits for this backup only for a limited time, returns when the wait began.
-    pub fn limited_wait_since_ms(&self) -> Option<u64> {
+    /// `is_on_device` says that the volume is on a device.
+    pub fn limited_wait_since_ms(&self, is_on_device: bool) -> Option<u64> {
         match (&self.step, self.last_pass) {
             (_, Some(LastPass::Running { since_ms, .. })) => Some(since_ms),
-            (UpdateBackupStep::Requested(since_ms), _) if self.is_linked.is_some() => {
+            (UpdateBackupStep::Requested(since_ms), _)
+                if self.is_linked.is_some() || is_on_device =>
+            {
                 Some(*since_ms)
             }
             _ => None,

@@ -71,10 +71,30 @@ pub struct VolumeRecord {
     /// Compose stack has taken it under that name yet (kind 14).
     #[n(12)]
     pub is_named_by_user: Option<bool>,
+    /// How long the volume's device has been absent since the volume's newest backup, not counting
+    /// a current absence (kind 14, as is the next field).
+    #[n(40)]
+    pub absent_ms: Option<u64>,
+    /// For a per-node volume: the last backup that each service has requested before its update.
+    #[n(41)]
+    pub backups_in_turn: Option<Vec<BackupInTurn>>,
     /// Set if `node` is a device that was removed: its last name. The record stays, so that the
     /// volume's backups can be restored onto the device's replacement (kind 14).
     #[n(30)]
     pub removed_device: Option<String>,
+}
+
+/// The backup of a per-node volume that was requested when its node's turn in an update had come.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct BackupInTurn {
+    #[n(0)]
+    pub service: String,
+    /// The version that the node is to get, and the fingerprint of its image. A service that is
+    /// removed and declared again uses its version numbers again.
+    #[n(1)]
+    pub update: (u64, u64),
+    #[n(2)]
+    pub since_ms: u64,
 }
 
 /// The writes that a volume lacks, because the volume was restored from a backup.
@@ -104,6 +124,8 @@ impl VolumeRecord {
             first_import: None,
             migrated_by: None,
             is_named_by_user: None,
+            absent_ms: None,
+            backups_in_turn: None,
             removed_device: None,
         }
     }
@@ -508,6 +530,17 @@ pub enum VolumeChange {
         #[n(1)]
         since_ms: u64,
     },
+    /// Requests a backup of the per-node volume `name`, because its node is about to get this
+    /// `version` of `service` (kind 14).
+    #[n(75)]
+    BackUpInTurn {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        service: String,
+        #[n(2)]
+        version: u64,
+    },
     /// Moves a repository with all its backups to `node`.
     #[n(45)]
     MoveCopies {
@@ -600,7 +633,7 @@ impl VolumeChange {
 
             // The other changes, from the newest format to the oldest. A pattern like `is_failover:
             // Some(_)` tests only whether that later field is present; its value does not matter.
-            BackupOverdue { .. } | CopyIsLarge(_) | Create { .. } => 14,
+            BackUpInTurn { .. } | BackupOverdue { .. } | CopyIsLarge(_) | Create { .. } => 14,
             FromCopy { is_failover: Some(_), .. }
             | Unpacked { images: Some(_), .. }
             | FromSnapshot { .. } => 12,
@@ -661,6 +694,7 @@ impl VolumeChange {
             | Filled(_)
             | CopyFailed { .. }
             | BackupOverdue { .. }
+            | BackUpInTurn { .. }
             | Moved { .. }
             | MoveFailed { .. }
             | Zone { .. } => CommandTopic::Leader,

@@ -35,7 +35,9 @@ use disco_model::{
     },
 };
 use disco_os::{folder, helpers};
-use disco_runner::copies::message::{BackupProcessRequest, FileAnswer, FromChild, PROGRESS_EVERY};
+use disco_runner::copies::message::{
+    BackupProcessRequest, FileAnswer, FileRequest, FromChild, PROGRESS_EVERY,
+};
 use futures_lite::{FutureExt, StreamExt, stream};
 use proto::{
     v1::{self, volume_input::Input as In, volume_output::Output as Out},
@@ -69,8 +71,10 @@ const READ: &str = "read";
 pub(super) const CLUSTER_BACKUP: &str = "place";
 /// Like `SERVE_REPOSITORY`, for an order with `BackupOrder::spares_disk`.
 const SPARE_DISK: &str = "spare";
-pub(super) const WORKS: [&str; 7] =
-    [COPY, SERVE_REPOSITORY, SPARE_DISK, PRUNE, FETCH, READ, CLUSTER_BACKUP];
+/// Like `SERVE_REPOSITORY`, for the backup of a device into the data dir of a server.
+const FOR_DEVICE: &str = "device";
+pub(super) const WORKS: [&str; 8] =
+    [COPY, SERVE_REPOSITORY, SPARE_DISK, FOR_DEVICE, PRUNE, FETCH, READ, CLUSTER_BACKUP];
 /// How many messages may be queued in a channel. Each message has at most `PIECE_BYTES` of data.
 const QUEUED_MESSAGES_MAX: usize = 4;
 /// How often an idle node sends a keepalive message, and how long a node may be silent before the
@@ -169,6 +173,11 @@ fn backup_folder_opener(
                 keeper::folder_of(&backups_dir, &request.folder, request.number)?,
                 logs,
             )),
+            FOR_DEVICE => Box::new(NodeFiles::for_device(keeper::folder_of(
+                &backups_dir,
+                "",
+                request.number,
+            )?)?),
             // The repository of one of this cluster's volumes.
             _ => Box::new(NodeFiles::new(
                 keeper::folder_of(&backups_dir, &request.folder, request.number)?,
@@ -388,6 +397,8 @@ pub(super) struct CopyEndpoint {
     input: Sender<v1::VolumeInput>,
     outputs: VolumeReplies,
     last_message_at: Instant,
+    /// Whether this side may only read the repository.
+    only_reads: bool,
 }
 
 impl CopyEndpoint {
@@ -412,7 +423,13 @@ impl CopyEndpoint {
                 stream::once(v1::VolumeInput { input: Some(In::Ask(request)) }).chain(pieces);
             Box::pin(api.peers.volume_stream(*node, address, input).await?)
         };
-        Ok(CopyEndpoint { what: description, input, outputs, last_message_at: Instant::now() })
+        Ok(CopyEndpoint {
+            what: description,
+            input,
+            outputs,
+            last_message_at: Instant::now(),
+            only_reads: false,
+        })
     }
 
     /// Creates an endpoint that is served within this process. `serve` gets the stream of messages
@@ -427,12 +444,13 @@ impl CopyEndpoint {
             input,
             outputs: with_keepalives(serve(pieces)),
             last_message_at: Instant::now(),
+            only_reads: false,
         }
     }
 
     /// Connects to the node or bucket that stores the backup repository `number`. `work` is one of:
     ///
-    /// - `SERVE_REPOSITORY` or `SPARE_DISK`: for backups and restores.
+    /// - `SERVE_REPOSITORY`, `SPARE_DISK` or `FOR_DEVICE`: for backups and restores.
     /// - `PRUNE`: the same, but files may also be deleted.
     /// - `CLUSTER_BACKUP`: for the backup of the cluster's state.
     pub(super) async fn connect_to_backup_storage(
@@ -578,13 +596,19 @@ async fn run_backup_or_restore(
     // This does nothing unless the volume is going to another node.
     prefetch_images_on_new_node(api, order).await?;
 
-    let keeper = CopyEndpoint::connect_to_backup_storage(
-        api,
-        &order.storage,
-        order.repository,
-        if order.spares_disk { SPARE_DISK } else { SERVE_REPOSITORY },
-    )
-    .await?;
+    let is_restore = order.restore_from.is_some();
+    let work = match order.storage {
+        RepositoryAccess::Node(_, None)
+            if order.is_on_device && !is_restore && order.step.is_none() =>
+        {
+            FOR_DEVICE
+        }
+        _ if order.spares_disk => SPARE_DISK,
+        _ => SERVE_REPOSITORY,
+    };
+    let keeper =
+        CopyEndpoint::connect_to_backup_storage(api, &order.storage, order.repository, work)
+            .await?;
     let request = v1::VolumeAsk {
         name: order.name.clone(),
         number: order.volume,
@@ -592,6 +616,8 @@ async fn run_backup_or_restore(
         ..Default::default()
     };
     let mut holder = CopyEndpoint::open(api, &order.volume_node, request).await?;
+    // The repository may be that of the device which this one replaces.
+    holder.only_reads = order.is_on_device && is_restore;
     holder.send(codec::encode(&BackupProcessRequest::of(order))).await?;
 
     // `order.step` is set if this is one step of a move. A move creates a new volume, and shows its
@@ -675,10 +701,14 @@ pub(super) async fn relay(
             Some((from_holder, Ok(piece))) => {
                 // The holder's progress and outcome are meant for the leader. All else is passed
                 // on.
-                let for_leader = from_holder
-                    .then(|| codec::decode(&piece).ok())
-                    .flatten()
-                    .filter(|message| !matches!(message, FromChild::Request(_)));
+                let message = if from_holder { codec::decode(&piece).ok() } else { None };
+                if holder.only_reads
+                    && matches!(message, Some(FromChild::Request(FileRequest::Put { .. })))
+                {
+                    return Err(refuse("denied", "a restore may not write to the backups"));
+                }
+                let for_leader =
+                    message.filter(|message| !matches!(message, FromChild::Request(_)));
                 if let Some(FromChild::Progress(progress)) = for_leader {
                     // A node must not be able to flood the replica.
                     if last_reported_at.elapsed() > PROGRESS_EVERY / 2 {

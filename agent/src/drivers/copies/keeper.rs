@@ -20,10 +20,19 @@ use std::{
     io::{self, ErrorKind, Read},
     os::unix::fs::{DirBuilderExt, MetadataExt},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 const DISK_IS_FULL: &str = "the disk of the node that keeps the backups is full";
+/// An empty file that marks the repository of a device.
+const DEVICE_MARK: &str = ".device";
+
+/// The lengths of the files that devices are writing now. Several devices write at once, and must
+/// not each count on the same free space.
+static DEVICE_BYTES_ARRIVING: AtomicU64 = AtomicU64::new(0);
 
 /// Returns the folder of a backup repository on this node. It is in `custom_dir` if that is not
 /// empty, and otherwise in `default_dir`.
@@ -136,6 +145,9 @@ pub(crate) struct NodeFiles {
     spares_disk: bool,
     /// The logs to trim before such a backup fails, because older backups would be deleted then.
     logs: Option<Arc<Logs>>,
+    is_for_device: bool,
+    /// The used bytes that do not count towards `OWN_DISK_PERCENT_MAX`.
+    ignored_bytes: u64,
 }
 
 impl NodeFiles {
@@ -147,14 +159,40 @@ impl NodeFiles {
             is_read_only: false,
             spares_disk: false,
             logs: None,
+            is_for_device: false,
+            ignored_bytes: 0,
         }
     }
 
     /// Opens a repository for a scheduled backup on the volume's own disk. That backup fills the
     /// disk only up to `OWN_DISK_PERCENT_MAX`, and no image or version is deleted for it. `logs`
     /// are the logs on the same disk.
+    ///
+    /// The backups of devices do not count as used space here, or they would displace this one.
     pub(crate) fn sparing(folder: PathBuf, logs: Option<Arc<Logs>>) -> NodeFiles {
-        NodeFiles { spares_disk: true, logs, ..NodeFiles::new(folder, Arc::default()) }
+        let ignored_bytes = folder.parent().map_or(0, bytes_of_devices);
+        NodeFiles {
+            spares_disk: true,
+            logs,
+            ignored_bytes,
+            ..NodeFiles::new(folder, Arc::default())
+        }
+    }
+
+    /// Opens a repository for the backup of a device. That backup fills the disk only up to
+    /// `OWN_DISK_PERCENT_MAX`, and nothing is deleted for it.
+    ///
+    /// # Errors
+    /// The folder cannot be made.
+    pub(crate) fn for_device(folder: PathBuf) -> io::Result<NodeFiles> {
+        let files = NodeFiles {
+            spares_disk: true,
+            is_for_device: true,
+            ..NodeFiles::new(folder, Arc::default())
+        };
+        files.open()?;
+        File::create(files.folder.0.join(DEVICE_MARK))?;
+        Ok(files)
     }
 
     /// Opens the repository at `path`, which an earlier cluster has left, for reading only.
@@ -184,13 +222,36 @@ impl NodeFiles {
     }
 }
 
+/// Returns the disk space of the devices' repositories in `backups_dir`.
+fn bytes_of_devices(backups_dir: &Path) -> u64 {
+    let folders =
+        fs::read_dir(backups_dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    folders.filter(|folder| folder.join(DEVICE_MARK).exists()).map(|folder| bytes_in(&folder)).sum()
+}
+
+fn bytes_in(folder: &Path) -> u64 {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let bytes = entries.filter_map(|entry| {
+        let metadata = entry.metadata().ok()?;
+        Some(metadata.blocks() * 512 + if metadata.is_dir() { bytes_in(&entry.path()) } else { 0 })
+    });
+    bytes.sum()
+}
+
 impl RepositoryStorage for NodeFiles {
     fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()> {
         if self.is_read_only {
             return Err(ErrorKind::ReadOnlyFilesystem.into());
         }
         self.written += length;
-        self.folder.put(name, length, content)
+        if !self.is_for_device {
+            return self.folder.put(name, length, content);
+        }
+        let arriving = DEVICE_BYTES_ARRIVING.fetch_add(length, Ordering::Relaxed) + length;
+        let stored =
+            has_room(self, false, arriving).and_then(|()| self.folder.put(name, length, content));
+        DEVICE_BYTES_ARRIVING.fetch_sub(length, Ordering::Relaxed);
+        stored
     }
 
     fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>> {
@@ -226,7 +287,11 @@ impl RepositoryStore for NodeFiles {
         if is_pruning {
             Ok(free_space::size(&self.folder.0)?.1)
         } else if self.spares_disk {
-            Ok(usable.min(free_space::left_until(&self.folder.0, OWN_DISK_PERCENT_MAX)?))
+            let left =
+                free_space::left_until(&self.folder.0, OWN_DISK_PERCENT_MAX, self.ignored_bytes)?;
+            // Even beside the backups of devices, the node keeps its reserve.
+            let reserve = if self.ignored_bytes > 0 { self.spared()? } else { 0 };
+            Ok(left.min(usable.saturating_sub(reserve)))
         } else {
             Ok(usable.saturating_sub(self.spared()?))
         }
@@ -471,11 +536,33 @@ mod tests {
         for (kind, stays) in [("index", false), ("snapshots", true)] {
             let mut files = NodeFiles::sparing(folder.path().join(kind), None);
             files.put(&name(kind), 1, &mut &b"x"[..]).expect("the disk works");
-            let length = free_space::left_until(folder.path(), 85).expect("the disk works") + 1;
+            let length = free_space::left_until(folder.path(), 85, 0).expect("the disk works") + 1;
             let error = has_room(&mut files, false, length).expect_err("85 % is too much");
             assert!(error.to_string().contains("beyond 80 %"), "{error}");
             assert_eq!(files.get(&name(kind), 0, 0).is_ok(), stays);
         }
+    }
+
+    #[test]
+    fn a_device_stays_below_the_limit_and_its_backups_do_not_count_against_the_servers() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let name = format!("snapshots/{}", "ab".repeat(32));
+        let mut device = NodeFiles::for_device(folder.path().join("1")).expect("the disk works");
+        let too_much = free_space::left_until(folder.path(), 85, 0).expect("the disk works") + 1;
+        let error = device.put(&name, too_much, &mut io::empty()).expect_err("85 % is too much");
+        assert_eq!(error.kind(), ErrorKind::StorageFull);
+
+        let ignored = || NodeFiles::sparing(folder.path().join("3"), None).ignored_bytes >> 20;
+        let megabyte = vec![1; 1 << 20];
+        let store = |number: &str| {
+            let mut files = FolderStorage(folder.path().join(number));
+            files.put(&name, 1 << 20, &mut &megabyte[..]).expect("the disk works");
+        };
+        store("2");
+        assert_eq!(ignored(), 0, "that is a server's repository");
+        NodeFiles::for_device(folder.path().join("1")).expect("the disk works");
+        store("1");
+        assert_eq!(ignored(), 1);
     }
 
     #[test]

@@ -656,10 +656,13 @@ impl State {
             return CommandOutcome::Done;
         }
         node.state = state;
-        node.since_ms = stamp;
+        let previous_since_ms = std::mem::replace(&mut node.since_ms, stamp);
         // This text is stored for every state, but only matters while the node is lost.
         node.lost_reason = super::events::bounded(reason, 256);
         let name = node.name.clone();
+        if previous == NodeState::Lost && self.is_device(id) {
+            self.add_absence_to_volumes(id, previous_since_ms);
+        }
         // Record whether the node is now among the lost nodes.
         if !self.is_device(id) {
             self.record_absence(id);

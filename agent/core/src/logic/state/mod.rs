@@ -50,7 +50,10 @@ pub use services::{task_table::TaskTable, users::ServiceUsers};
 pub use volumes::docker_moves::MovePhase;
 pub use volumes::update_copies::FROM_DOCKER_REGISTRY;
 pub use volumes::{disks::DiskVolume, records::Volumes};
-pub(crate) use volumes::{failover::on_loss::LossRecovery, update_copies::UpdateBackupPlan};
+pub(crate) use volumes::{
+    failover::on_loss::LossRecovery,
+    update_copies::{TurnBackup, UpdateBackupPlan},
+};
 
 use crate::logic::kinds;
 use disco_model::{

@@ -474,7 +474,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 41] {
     })
 }
 
-fn volume_changes() -> [(&'static str, VolumeChange); 41] {
+fn volume_changes() -> [(&'static str, VolumeChange); 42] {
     use VolumeChange::*;
     let facts = BackupDetails {
         files: 3,
@@ -617,6 +617,7 @@ fn volume_changes() -> [(&'static str, VolumeChange); 41] {
             images: Some(vec![Digest::new([7; 32])]),
         },
         CopyIsLarge(2),
+        BackUpInTurn { name: "data".into(), service: "web".into(), version: 1 },
     ];
     changes.map(|change| {
         let name = match change {
@@ -647,6 +648,7 @@ fn volume_changes() -> [(&'static str, VolumeChange); 41] {
             Standby { .. } => "VolumeChange::Standby",
             Pruned { .. } => "VolumeChange::Pruned",
             Waited(_) => "VolumeChange::Waited",
+            BackUpInTurn { .. } => "VolumeChange::BackUpInTurn",
             BackupOverdue { .. } => "VolumeChange::BackupOverdue",
             MoveCopies { .. } => "VolumeChange::MoveCopies",
             CopiesMoved { .. } => "VolumeChange::CopiesMoved",

@@ -533,7 +533,9 @@ impl Walker {
                         *repository = self
                             .pick(self.state.repositories().map(|(number, _)| number).collect(), 99)
                     }
-                    VolumeChange::Waited(_) | VolumeChange::BackupOverdue { .. } => {}
+                    VolumeChange::Waited(_)
+                    | VolumeChange::BackupOverdue { .. }
+                    | VolumeChange::BackUpInTurn { .. } => {}
                     VolumeChange::Unpacked { number, .. } => {
                         *number = self
                             .pick(self.state.standbys().map(|(_, one)| one.number).collect(), 99)

@@ -1,8 +1,10 @@
 //! Tests the rules for devices, which are often off and may be stolen.
 
 mod absence;
+mod backups;
 mod contact;
 mod guard;
+mod images;
 mod names;
 mod network;
 mod placement;

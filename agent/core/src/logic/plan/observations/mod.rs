@@ -309,6 +309,11 @@ impl LeaderObservations {
         self.calls_in_progress.contains_key(&key)
     }
 
+    /// When the call `key` began, if it is under way.
+    pub(crate) fn in_progress_since(&self, key: CallKey) -> Option<u64> {
+        self.calls_in_progress.get(&key).map(|call| call.since)
+    }
+
     /// Whether the call may be made now: it is not under way, and its back-off has passed.
     pub(crate) fn may_call(&self, key: CallKey, now: u64) -> bool {
         !self.is_in_progress(key) && self.backoffs.get(&key).is_none_or(|t| t.not_before <= now)

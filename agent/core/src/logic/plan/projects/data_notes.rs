@@ -13,7 +13,7 @@ use crate::logic::{
 use disco_model::{
     base::{
         ids::NodeId,
-        limits::{COPY_UNASKED_BYTES_MAX, LINKED_BACKUP_WAIT_MS},
+        limits::{COPY_UNASKED_BYTES_MAX, DEVICE_BACKUP_WAIT_MS, LINKED_BACKUP_WAIT_MS},
         per_node,
         units::{duration, size},
     },
@@ -593,6 +593,19 @@ impl<'a> DataNotes<'a> {
                 return format!(
                     "volume `{volume}` is backed up first on its own disk{pause}, but the update \
                      continues if that fails or the disk is too full"
+                );
+            }
+            UpdateBackupPlan::OnDevice => {
+                return format!(
+                    "volume `{volume}` is backed up first{pause}, but the update continues if that \
+                     fails or takes more than {}",
+                    duration(DEVICE_BACKUP_WAIT_MS)
+                );
+            }
+            UpdateBackupPlan::InTurn => {
+                return format!(
+                    "volume `{volume}` is backed up on each node when its turn comes, but the update \
+                     continues if that fails or takes too long"
                 );
             }
             UpdateBackupPlan::Linked => {

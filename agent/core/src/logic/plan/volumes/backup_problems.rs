@@ -52,17 +52,32 @@ fn overdue(
     // Measure the age with the cluster's clock. A timer kept by the leader would begin again at
     // zero when the leader restarts, which would hide the problem.
     let age_ms = input.cluster_time_ms().saturating_sub(newest.unwrap_or(volume.created_ms));
+    let late_after_ms = every_ms.saturating_add((every_ms / 2).clamp(HOUR_MS, 12 * HOUR_MS));
+    if input.state.is_on_device(volume) {
+        return is_overdue_on_device(input, volume, late_after_ms).then(|| newest.map(|_| age_ms));
+    }
     let has_folder_backup_failed = input.state.backup_folder_for(name).is_some()
         && input
             .state
             .last_attempted_repository(volume)
             .is_some_and(|last| last.is_in_folder() && last.failures > 0);
-    let tolerance_ms = (every_ms / 2).clamp(HOUR_MS, 12 * HOUR_MS);
-    let is_overdue = has_folder_backup_failed || age_ms >= every_ms.saturating_add(tolerance_ms);
+    let is_overdue = has_folder_backup_failed || age_ms >= late_after_ms;
     if !is_overdue {
         return None;
     }
     Some(if newest.is_some() { Some(age_ms) } else { None })
+}
+
+/// Whether the volume's device has been online for `late_after_ms` without a backup. A device that
+/// has just returned first gets time for its turn, unless its last attempt has failed.
+fn is_overdue_on_device(input: &PlanInput, volume: &VolumeRecord, late_after_ms: u64) -> bool {
+    let state = input.state;
+    let now_ms = input.cluster_time_ms();
+    let has_just_returned =
+        state.nodes.get(&volume.node).is_some_and(|device| now_ms < device.since_ms + HOUR_MS);
+    let has_failed = state.last_attempted_repository(volume).is_some_and(|last| last.failures > 0);
+    now_ms.saturating_sub(state.online_without_backup_since_ms(volume)) >= late_after_ms
+        && (has_failed || !has_just_returned)
 }
 
 /// Returns the error of the latest attempt to back up the volume, if that attempt has failed.
@@ -116,10 +131,13 @@ fn unverified(state: &State, name: &str, volume: &VolumeRecord) -> Option<String
     ))
 }
 
-/// Whether the cluster has a second node, a folder or a bucket for the volume's backups, even if
+/// Whether the cluster has another server, a folder or a bucket for the volume's backups, even if
 /// that cannot accept backups now.
 fn has_backup_destination(input: &PlanInput, name: &str) -> bool {
-    input.state.nodes.len() > 1 || input.state.configured_backup_location(name).is_some()
+    let state = input.state;
+    state.volume(name).is_some_and(|volume| state.is_on_device(volume))
+        || !state.has_one_server()
+        || state.configured_backup_location(name).is_some()
 }
 
 /// Adds a problem for each volume whose backup is overdue, for each volume whose newest backup has
@@ -141,6 +159,17 @@ fn add_overdue_backups(input: &PlanInput, problems: &mut Vec<Problem>) {
         // Explain the delay. `location` is the node, folder or bucket that should store the backup.
         let runs_tasks_without_backups =
             |node| state.takes_tasks(node) && !state.takes_backups(node);
+        // A device's own failure is the usual reason, and needs no search through all nodes.
+        if state.is_on_device(volume)
+            && let Some(failure) = last_failure(input, volume)
+        {
+            problems.push(Problem::CopyOverdue {
+                volume: name.into(),
+                age_ms,
+                why: Some(failure.into()),
+            });
+            continue;
+        }
         let reason = match state.next_backup_location(name, volume) {
             Some(location) if state.has_or_can_create_repository(volume, &location) => {
                 last_failure(input, volume)
@@ -152,7 +181,7 @@ fn add_overdue_backups(input: &PlanInput, problems: &mut Vec<Problem>) {
             // Two kinds of nodes run tasks but get no backups. A volunteer is a machine lent by an
             // outsider, who must not see the data. A node with a `disk` share gives the cluster
             // only a part of its disk, which backups could fill.
-            None if state.nodes.values().any(runs_tasks_without_backups) => Some(
+            None if state.servers().any(runs_tasks_without_backups) => Some(
                 "no other node is ready, and volunteers and nodes with a `disk` share do not \
                      store backups",
             ),
@@ -322,10 +351,11 @@ fn note_weak_destinations(state: &State, volumes: &[ScheduledVolume], notes: &mu
 /// `cluster.backups({ to: FOLDER })` sends them to a local folder. The note advises removing `to`,
 /// which sends the backups to another node.
 fn note_backups_on_own_node(state: &State, volumes: &[ScheduledVolume], notes: &mut Vec<String>) {
-    let has_other_node = state.nodes.len() > 1;
+    let has_other_node = !state.has_one_server();
     let mut names = Vec::new();
-    for &(name, _, _) in volumes {
-        if has_other_node && state.backup_folder_for(name).is_some() {
+    for &(name, volume, _) in volumes {
+        if has_other_node && !state.is_on_device(volume) && state.backup_folder_for(name).is_some()
+        {
             names.push(name);
         }
     }

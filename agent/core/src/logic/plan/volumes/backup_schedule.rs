@@ -98,6 +98,7 @@ fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Comma
 pub(super) fn uses_own_disk(input: &PlanInput, name: &str, volume: &VolumeRecord) -> bool {
     let state = input.state;
     state.allows(kinds::OWN_DISK_BACKUPS)
+        && !state.is_on_device(volume)
         && !state.nodes.get(&volume.node).is_some_and(NodeRecord::is_on_own_computer)
         && state.backup_nodes().eq([volume.node])
         && state.is_present(volume.node)
@@ -197,11 +198,16 @@ fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -
     let repositories = scheduled_repositories(input, name, volume);
     let mut undamaged = repositories.iter().filter(|repository| repository.damaged_ms.is_none());
     let is_covered = undamaged.any(|repository| {
-        let is_requested =
-            repository.is_due && repository.node().is_none_or(|node| input.is_node_alive(node));
+        let is_requested = repository.is_due
+            && state.may_add_to(volume, repository)
+            && repository.node().is_none_or(|node| input.is_node_alive(node));
         is_requested || repository.current().is_some_and(|backup| backup.at_ms >= period_start)
     });
-    !is_covered && !is_waiting_after_failure(input, &repositories, period_start)
+
+    // A device's backup may have failed because it was switched off, so its return ends the wait.
+    let device = state.nodes.get(&volume.node).filter(|node| node.is_device());
+    let failures_count_from = period_start.max(device.map_or(0, |device| device.since_ms));
+    !is_covered && !is_waiting_after_failure(input, &repositories, failures_count_from)
 }
 
 /// Returns whether a newly created volume already has data that is worth a backup, as when it was
@@ -218,19 +224,15 @@ fn needs_backup_although_new(state: &State, name: &str, volume: &VolumeRecord) -
     })
 }
 
-/// Returns whether a backup into a volume's `repositories` has failed in the period that began at
-/// `period_start`, and must not be retried yet.
-fn is_waiting_after_failure(
-    input: &PlanInput,
-    repositories: &[&Repository],
-    period_start: u64,
-) -> bool {
+/// Returns whether a backup into a volume's `repositories` has failed since `from_ms`, and must not
+/// be retried yet.
+fn is_waiting_after_failure(input: &PlanInput, repositories: &[&Repository], from_ms: u64) -> bool {
     // Find the repository of the latest attempt. That is one in which a backup is still pending
     // (`is_due`), or else the one that has changed most recently.
     let Some(last_used) = repositories.iter().max_by_key(|it| (it.is_due, it.changed_ms)) else {
         return false;
     };
-    let has_failed = !last_used.problem.is_empty() && last_used.changed_ms >= period_start;
+    let has_failed = !last_used.problem.is_empty() && last_used.changed_ms >= from_ms;
 
     // A restore that finds the repository damaged also sets `problem`, but does not count in
     // `failures`. No backup has failed then, so there is no reason to wait.

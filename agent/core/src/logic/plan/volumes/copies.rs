@@ -6,6 +6,9 @@
 //! Reading a volume slows down the services of its node, so jobs run one after the other. But a job
 //! can take hours, so there is a separate queue for each level of urgency.
 //!
+//! A device's job occupies only that device, so a thin link holds up no server. Instead, only a few
+//! devices make a backup at a time.
+//!
 //! The backups of volumes that one service writes to start together, and share one pause. Otherwise
 //! they would hold a state that the service never had.
 
@@ -16,11 +19,19 @@ use crate::logic::{
     state::State,
 };
 use disco_model::{
-    base::{ids::NodeId, limits::COPY_OFTEN_MS},
+    base::{
+        ids::NodeId,
+        limits::{
+            COPY_OFTEN_MS, DEVICE_BACKUP_TURN_MS, DEVICE_BACKUPS_IN_ALL_MAX, DEVICE_BACKUPS_MAX,
+        },
+    },
     command::Command,
     volumes::{copies::Repository, volume::VolumeChange},
 };
-use std::collections::BTreeSet;
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
 
 /// A job for one volume. It occupies two nodes: the node of the volume, and the node that stores
 /// the repository with the volume's backups. For a bucket, the leader acts as the repository's
@@ -33,6 +44,49 @@ struct VolumeJob {
     /// services are backed up, see `Repository::group_position`.
     group_and_position: Option<(u64, u32)>,
     queue: JobQueue,
+}
+
+impl VolumeJob {
+    /// Returns the device that the job works for.
+    fn device(&self, state: &State) -> Option<NodeId> {
+        self.nodes.into_iter().find(|node| state.is_device(*node))
+    }
+
+    /// Returns the nodes on which the job takes its queue.
+    fn occupied_nodes(&self, state: &State) -> [NodeId; 2] {
+        self.device(state).map_or(self.nodes, |device| [device; 2])
+    }
+}
+
+/// The devices that are making a backup.
+#[derive(Default)]
+struct DeviceTurns {
+    all: BTreeSet<NodeId>,
+    /// Those that have begun lately. A slow or hostile device cannot keep its turn for longer.
+    recent: BTreeSet<NodeId>,
+}
+
+impl DeviceTurns {
+    fn of(input: &PlanInput, jobs: &[VolumeJob]) -> DeviceTurns {
+        let mut turns = DeviceTurns::default();
+        for job in jobs.iter().filter(|job| job.group_and_position.is_some()) {
+            if let Some(since) = input.observed.in_progress_since(CallKey::CopyVolume(job.volume))
+                && let Some(device) = job.device(input.state)
+            {
+                turns.all.insert(device);
+                if input.now.mono < since + DEVICE_BACKUP_TURN_MS {
+                    turns.recent.insert(device);
+                }
+            }
+        }
+        turns
+    }
+
+    /// Whether a further device may begin a backup. `is_awaited` says that an update waits for it.
+    fn has_room(&self, is_awaited: bool) -> bool {
+        self.all.len() < DEVICE_BACKUPS_IN_ALL_MAX
+            && (is_awaited || self.recent.len() < DEVICE_BACKUPS_MAX)
+    }
 }
 
 /// A class of jobs that run one after the other. A node takes part in one job of each class at a
@@ -89,8 +143,9 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     // A node runs one job of each queue at a time, so find the queues that are occupied.
     let mut busy: BTreeSet<(JobQueue, NodeId)> = BTreeSet::new();
     for job in jobs.iter().filter(|job| is_being_copied(input, job.volume)) {
-        busy.extend(job.nodes.map(|node| (job.queue, node)));
+        busy.extend(job.occupied_nodes(input.state).map(|node| (job.queue, node)));
     }
+    let mut turns = DeviceTurns::of(input, &jobs);
 
     // A repository cannot be pruned while a job uses it, including a backup of the volume whose
     // data has since been replaced. Nor may pruning delay the last pass of an update.
@@ -105,6 +160,68 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     let being_pruned = prune::decide(input, is_used, decisions);
 
     jobs.retain(|job| job.nodes.iter().all(|node| input.is_node_alive(*node)));
+    let (of_servers, of_devices) = split_by_device(input, &jobs);
+    start(input, &of_servers, None, being_pruned, &mut busy, decisions);
+    for DeviceBackups { device, is_awaited, jobs } in of_devices {
+        if (turns.all.contains(&device) || turns.has_room(is_awaited))
+            && start(input, &jobs, Some(device), being_pruned, &mut busy, decisions)
+        {
+            turns.all.insert(device);
+            turns.recent.insert(device);
+        }
+    }
+    delete_obsolete_repositories(input, being_pruned, decisions);
+}
+
+/// The backups that are due on one device.
+struct DeviceBackups<'a> {
+    device: NodeId,
+    /// An update waits for one of them.
+    is_awaited: bool,
+    jobs: Vec<&'a VolumeJob>,
+}
+
+/// Separates the backups of each device from all other `jobs`. The devices whose updates wait come
+/// first, and then those that have waited longest.
+fn split_by_device<'a>(
+    input: &PlanInput,
+    jobs: &'a [VolumeJob],
+) -> (Vec<&'a VolumeJob>, Vec<DeviceBackups<'a>>) {
+    let state = input.state;
+    let (mut others, mut of_devices) = (Vec::new(), Vec::new());
+    let mut positions = BTreeMap::new();
+    let awaited_volumes = state.awaited_volumes();
+    for job in jobs {
+        let Some(device) = job.group_and_position.and_then(|_| job.device(state)) else {
+            others.push(job);
+            continue;
+        };
+        let position = *positions.entry(device).or_insert_with(|| {
+            of_devices.push(DeviceBackups { device, is_awaited: false, jobs: Vec::new() });
+            of_devices.len() - 1
+        });
+        let backups = &mut of_devices[position];
+        backups.jobs.push(job);
+        backups.is_awaited |= state.volume_by_number(job.volume).is_some_and(|(name, _)| {
+            awaited_volumes.contains(name)
+                || state.is_awaited_in_turn(name, input.cluster_time_ms())
+        });
+    }
+    of_devices.sort_by_key(|backups| !backups.is_awaited);
+    (others, of_devices)
+}
+
+/// Starts those of `jobs` that may run now, and adds their queues to `busy`. The jobs are the
+/// backups of `device`, or else all other jobs. Returns whether any has started.
+fn start(
+    input: &PlanInput,
+    jobs: &[&VolumeJob],
+    device: Option<NodeId>,
+    being_pruned: Option<u64>,
+    busy: &mut BTreeSet<(JobQueue, NodeId)>,
+    decisions: &mut Vec<Decision>,
+) -> bool {
+    let decisions_before = decisions.len();
     let may_start = |job: &&VolumeJob| {
         let is_backup = job.group_and_position.is_some();
         let may_be_pruned = being_pruned == Some(job.repository)
@@ -113,11 +230,11 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             && !must_yield_to_move(input.state, job)
             && input.observed.may_call(CallKey::CopyVolume(job.volume), input.now.mono)
     };
-    let batches = batches(input, &jobs);
+    let batches = batches(input, jobs, device);
     for batch in &batches {
         // The most urgent job of a batch takes the others along.
         let Some(queue) = batch.iter().map(|job| job.queue).min() else { continue };
-        let nodes = || batch.iter().flat_map(|job| job.nodes);
+        let nodes = || batch.iter().flat_map(|job| job.occupied_nodes(input.state));
         let is_blocked =
             nodes().any(|node| queue.waits_for().iter().any(|it| busy.contains(&(*it, node))));
         if is_blocked || must_wait_for_group(batch, &batches) || !batch.iter().all(may_start) {
@@ -133,7 +250,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             ),
         }));
     }
-    delete_obsolete_repositories(input, being_pruned, decisions);
+    decisions.len() > decisions_before
 }
 
 /// Lets the updates continue that have waited for a best-effort backup as long as they may.
@@ -150,10 +267,14 @@ fn end_overdue_waits(input: &PlanInput, decisions: &mut Vec<Decision>) {
 
 /// Divides `jobs` into batches that start together, in the order of their first jobs. Backups are
 /// in one batch if a service writes to both volumes, or if a chain of such services connects them.
-/// Every other job is alone.
-fn batches<'a>(input: &PlanInput, jobs: &'a [VolumeJob]) -> Vec<Vec<&'a VolumeJob>> {
+/// Every other job is alone. `device` is set if the jobs are the backups of that device.
+fn batches<'a>(
+    input: &PlanInput,
+    jobs: &[&'a VolumeJob],
+    device: Option<NodeId>,
+) -> Vec<Vec<&'a VolumeJob>> {
     let state = input.state;
-    let mut batches: Vec<Vec<&VolumeJob>> = jobs.iter().map(|job| vec![job]).collect();
+    let mut batches: Vec<Vec<&VolumeJob>> = jobs.iter().map(|job| vec![*job]).collect();
     if jobs.len() < 2 || !state.allows(kinds::SHARED_PAUSES) {
         return batches;
     }
@@ -166,8 +287,12 @@ fn batches<'a>(input: &PlanInput, jobs: &'a [VolumeJob]) -> Vec<Vec<&'a VolumeJo
             && state.repository(job.repository).is_some_and(|it| it.is_large.is_none())
     };
     // Older versions count too, because they still run during the backup before an update.
-    let running = state.tasks.values().filter_map(|task| state.spec_of(task));
-    for spec in state.services.values().map(|service| service.spec()).chain(running) {
+    let nodes =
+        device.into_iter().chain(state.servers().filter(|_| device.is_none()).map(|it| it.id));
+    let running =
+        nodes.flat_map(|node| state.tasks.on(node)).filter_map(|task| state.spec_on_node_of(task));
+    for spec in state.services.values().map(|service| Cow::Borrowed(service.spec())).chain(running)
+    {
         let written = spec.writable_mounts();
         let is_written = |job: &&VolumeJob| {
             written.iter().any(|name| {
@@ -315,6 +440,7 @@ fn standby_jobs(input: &PlanInput) -> impl Iterator<Item = VolumeJob> {
 fn backup_jobs(input: &PlanInput) -> impl Iterator<Item = VolumeJob> {
     let state = input.state;
     let leader = input.me;
+    let now_ms = input.cluster_time_ms();
     let repositories = repositories_due_for_backup(input);
 
     // The volumes of related services form a group, and are backed up in a fixed order. Collect
@@ -329,6 +455,10 @@ fn backup_jobs(input: &PlanInput) -> impl Iterator<Item = VolumeJob> {
     // `number` is the repository's id.
     repositories.into_iter().filter_map(move |(number, repository)| {
         let (name, volume) = state.volume_by_number(repository.volume)?;
+        // A request may be left from before the volume came to this node.
+        if !state.may_add_to(volume, repository) {
+            return None;
+        }
 
         // A backup that is made every few minutes cannot wait behind a job that takes hours. But
         // the first backup copies all data and may take long itself, so it does not count.
@@ -346,7 +476,7 @@ fn backup_jobs(input: &PlanInput) -> impl Iterator<Item = VolumeJob> {
         });
         let queue = if state.is_in_last_pass(name) {
             JobQueue::LastPass
-        } else if is_frequent || delays_update {
+        } else if is_frequent || delays_update || state.is_awaited_in_turn(name, now_ms) {
             JobQueue::UrgentBackup
         } else {
             JobQueue::RegularBackup

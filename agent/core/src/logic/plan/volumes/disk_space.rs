@@ -93,8 +93,9 @@ pub(crate) fn next_step(state: &State, node: NodeId) -> Option<DiskCleanupStep> 
     if has_all_images && state.oldest_deletable_version().is_some() {
         return Some(DiskCleanupStep::Version);
     }
-    let has_spare_backups =
-        state.backups_to_delete_for_space(&RepositoryLocation::Node(node), false).is_some()
-            || state.expendable_repository(node).is_some();
+    let location = RepositoryLocation::Node(node);
+    let has_spare_backups = state.has_device_backups_to_delete(&location)
+        || state.backups_to_delete_for_space(&location, false).is_some()
+        || state.expendable_repository(node).is_some();
     has_spare_backups.then_some(DiskCleanupStep::Backups)
 }

@@ -110,6 +110,9 @@ impl ClockSetBack {
         let writers =
             volumes.by_name.values_mut().flat_map(|volume| volume.writers.iter_mut().flatten());
         writers.for_each(|writer| self.correct(&mut writer.since_ms));
+        let in_turn =
+            volumes.by_name.values_mut().flat_map(|it| it.backups_in_turn.iter_mut().flatten());
+        in_turn.for_each(|backup| self.correct(&mut backup.since_ms));
         volumes.disks.values_mut().for_each(|disk| self.correct(&mut disk.since_ms));
         let mirrors = volumes.mirrors.iter_mut().flat_map(|it| it.values_mut());
         mirrors

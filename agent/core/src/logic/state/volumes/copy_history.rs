@@ -11,8 +11,8 @@ use disco_model::{
     base::{
         ids::NodeId,
         limits::{
-            COPIES_KEPT_MS, EARLIER_COPIES_MAX, EARLIER_COPIES_PER_REPOSITORY_MAX, NAME_BYTES_MAX,
-            REPOSITORIES_PER_VOLUME_MAX,
+            COPIES_KEPT_MS, EARLIER_COPIES_MAX, EARLIER_COPIES_PER_REPOSITORY_MAX,
+            EARLIER_DEVICE_COPIES_MAX, NAME_BYTES_MAX, REPOSITORIES_PER_VOLUME_MAX,
         },
     },
     refusal::RefusalReason,
@@ -406,19 +406,23 @@ impl State {
     /// Shortens the repositories' lists of older backups, so that the replicated state stays small.
     /// The backups themselves are not deleted.
     pub(super) fn shorten_backup_lists(&mut self) {
-        // The repositories share the cluster's limit on listed backups equally.
-        let equal_share = EARLIER_COPIES_MAX / self.repositories().count().max(1);
-        let listed_max = equal_share.min(EARLIER_COPIES_PER_REPOSITORY_MAX);
-        let protected_times = self.backup_times_to_keep_listed(listed_max);
-        for repository in
-            self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut())
+        // The repositories of servers share one limit equally, and those of devices another.
+        for (of_devices, total) in [(false, EARLIER_COPIES_MAX), (true, EARLIER_DEVICE_COPIES_MAX)]
         {
-            shorten_list(
-                &mut repository.older_backups,
-                listed_max,
-                self.stamp_ms,
-                &protected_times,
-            );
+            let is_concerned = |repository: &Repository| repository.device.is_some() == of_devices;
+            let count = self.repositories().filter(|(_, it)| is_concerned(it)).count();
+            let Some(equal_share) = total.checked_div(count) else { continue };
+            let listed_max = equal_share.min(EARLIER_COPIES_PER_REPOSITORY_MAX);
+            let protected_times = self.backup_times_to_keep_listed(listed_max);
+            let repositories = self.volumes.iter_mut().flat_map(|it| it.repositories.values_mut());
+            for repository in repositories.filter(|it| is_concerned(it)) {
+                shorten_list(
+                    &mut repository.older_backups,
+                    listed_max,
+                    self.stamp_ms,
+                    &protected_times,
+                );
+            }
         }
     }
 

@@ -40,7 +40,8 @@ impl State {
             DiskCleanupStep::Freed(bytes) => format!("{} of unused images and layers", size(bytes)),
             DiskCleanupStep::Backups => {
                 let location = RepositoryLocation::Node(id);
-                if self.backups_to_delete_for_space(&location, false).is_none()
+                if !self.has_device_backups_to_delete(&location)
+                    && self.backups_to_delete_for_space(&location, false).is_none()
                     && let Some(number) = self.expendable_repository(id)
                 {
                     self.end_repository(number, "its node needs the disk space");

@@ -24,7 +24,7 @@
 // - A bind mount cannot move if replicas or other projects also mount it, or if it overlaps
 //   another writable mount.
 
-use super::first_starts::imports::import_of_copy;
+use super::{copies::name_for_device, first_starts::imports::import_of_copy};
 use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
 use disco_model::{
     base::{
@@ -234,6 +234,7 @@ impl State {
         // arrived.
         let is_filled = self.filled_flag_if_supported();
         let old_number = old.number;
+        let device = [old.node, to].into_iter().find(|node| self.is_device(*node));
 
         // Volumes and repositories share one sequence of numbers.
         let volumes = self.volumes.get_or_insert_default();
@@ -257,10 +258,13 @@ impl State {
             ..TrashedVolume::new(name.clone(), record, now)
         };
         volumes.trashed.insert(new_number, target);
-        volumes.repositories.insert(
-            repository,
-            Repository::new(new_number, &name, RepositoryLocation::Node(to), now),
-        );
+        let mut transfer = Repository::new(new_number, &name, RepositoryLocation::Node(to), now);
+        // A device must not learn the password of the backups that a server makes of this volume.
+        if let Some(device) = device {
+            transfer.owner = Some(name.clone());
+            transfer.name = name_for_device(&name, device);
+        }
+        volumes.repositories.insert(repository, transfer);
         MovingVolume { name, old: old_number, new: new_number, repository, snapshot: String::new() }
     }
 

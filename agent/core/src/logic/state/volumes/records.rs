@@ -7,7 +7,9 @@
 //!
 //! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
 
-use super::{content::FolderUses, first_starts::imports::import_of_copy};
+use super::{
+    content::FolderUses, copies::table::VolumeTable, first_starts::imports::import_of_copy,
+};
 use crate::logic::{
     kinds,
     state::{State, apply::CommandOutcome, events::bounded},
@@ -36,7 +38,7 @@ pub struct Volumes {
     /// The volumes by their full names. If a service writes to a plain folder of the node, that
     /// folder is listed here under its absolute path.
     #[n(0)]
-    pub by_name: BTreeMap<String, VolumeRecord>,
+    pub by_name: VolumeTable<String, VolumeRecord>,
     /// The number that was last given to a volume, a repository or a standby; the first one is 1.
     #[n(1)]
     pub last: u64,
@@ -48,7 +50,7 @@ pub struct Volumes {
     /// and volumes share one sequence of numbers.
     #[n(3)]
     #[cbor(default)]
-    pub repositories: BTreeMap<u64, Repository>,
+    pub repositories: VolumeTable<u64, Repository>,
     /// The time zone rule of each node that has volumes. Nodes in UTC are left out.
     #[n(4)]
     #[cbor(default)]

@@ -157,7 +157,7 @@ impl State {
     }
 
     /// Whether none of the backups in the repository `number` may be deleted separately now.
-    fn must_stay_untouched(&self, number: u64, repository: &Repository) -> bool {
+    pub(super) fn must_stay_untouched(&self, number: u64, repository: &Repository) -> bool {
         let is_being_deleted = repository.is_obsolete;
         // After `disco restore`, the new cluster only reads the old cluster's repositories.
         let is_of_earlier_cluster = repository.origin.is_some();
@@ -247,7 +247,7 @@ impl State {
         }
     }
 
-    /// Chooses the backups to delete next to free space in this location. Returns the repository
+    /// Chooses the servers' backups to delete next to free space at `location`. Returns the repository
     /// with the oldest deletable backup, and the backups for one cleanup step. `only_unasked`
     /// spares all but the scheduled backups on a volume's own disk.
     pub(crate) fn backups_to_delete_for_space(
@@ -256,7 +256,7 @@ impl State {
         only_unasked: bool,
     ) -> Option<(u64, Vec<BackupRef>)> {
         self.repositories()
-            .filter(|(_, repository)| repository.location == *location)
+            .filter(|(_, it)| it.location == *location && it.device.is_none())
             .map(|(number, repository)| {
                 (number, self.next_cleanup_step(number, repository, only_unasked))
             })
@@ -266,7 +266,7 @@ impl State {
 
     /// Returns the backups that one cleanup step would delete from this repository to free space,
     /// oldest first.
-    fn next_cleanup_step(
+    pub(super) fn next_cleanup_step(
         &self,
         number: u64,
         repository: &Repository,
@@ -316,21 +316,29 @@ impl State {
     }
 
     /// Deletes some of the oldest backups at `location`, whose disk is nearly full, and adds an
-    /// event. Refuses if no backup there may be deleted.
+    /// event. The backups of devices go first. Refuses if no backup there may be deleted.
     pub(super) fn delete_backups_for_room(
         &mut self,
         location: &RepositoryLocation,
         only_unasked: bool,
     ) -> CommandOutcome {
+        if self.try_delete_device_backups(location, !only_unasked) {
+            return CommandOutcome::Done;
+        }
         let Some((number, deletable)) = self.backups_to_delete_for_space(location, only_unasked)
         else {
             return CommandOutcome::refused("stale", "no backup may be deleted".into());
         };
-        let name = self
-            .repository(number)
-            .map(|repository| repository.volume_name().to_owned())
-            .unwrap_or_default();
-        let location_name: &str = match location {
+        self.delete_for_room(number, &deletable);
+        CommandOutcome::Done
+    }
+
+    /// Deletes the backups `deletable`, which must not be empty, of the repository `number` to free
+    /// disk space, and adds an event.
+    pub(super) fn delete_for_room(&mut self, number: u64, deletable: &[BackupRef]) {
+        let Some(repository) = self.repository(number) else { return };
+        let name = repository.volume_name().to_owned();
+        let location_name: &str = match &repository.location {
             RepositoryLocation::Node(node) => self.nodes.get(node).map_or("", |node| &node.name),
             RepositoryLocation::Folder(_, path) | RepositoryLocation::Mounted(path) => path,
             RepositoryLocation::Bucket(bucket) => &bucket.path,
@@ -339,15 +347,18 @@ impl State {
         let text =
             format!("those up to {newest}, because the disk of {location_name} is short of room");
 
-        self.unlist(number, &deletable);
+        self.unlist_for_room(number, deletable);
+        self.event("volume.copies_deleted", &name, &text);
+    }
+
+    pub(super) fn unlist_for_room(&mut self, number: u64, deletable: &[BackupRef]) {
+        self.unlist(number, deletable);
         let now_ms = self.stamp_ms;
         if self.allows(kinds::DISK_CLEANER)
             && let Some(repository) = self.repository_mut(number)
         {
             repository.deleted_for_space_ms = Some(now_ms);
         }
-        self.event("volume.copies_deleted", &name, &text);
-        CommandOutcome::Done
     }
 
     /// Takes the backups `deletable` off the list of the repository `number`, so that no restore

@@ -64,7 +64,11 @@ impl State {
             (!repository.is_due || repository.due_round_ms.is_some())
                 && rounds(repository).count() < THINNABLE_COPIES_PER_REPOSITORY_MAX
         };
-        let total = self.repositories().flat_map(|(_, repository)| rounds(repository)).count();
+        // Devices must not use up the servers' limit.
+        let is_on_device =
+            self.volume_by_number(volume).is_some_and(|(_, it)| self.is_on_device(it));
+        let alike = self.repositories().filter(|(_, it)| it.device.is_some() == is_on_device);
+        let total = alike.flat_map(|(_, repository)| rounds(repository)).count();
 
         total < THINNABLE_COPIES_MAX && self.repositories_of(volume).all(|(_, it)| is_open(it))
     }

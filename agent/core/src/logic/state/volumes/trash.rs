@@ -126,6 +126,9 @@ impl State {
             VolumeChange::Located { operation, zone } => self.record_machine_zone(operation, &zone),
             VolumeChange::Create { name, node } => self.volume_create(&name, node),
             VolumeChange::Rename { name, to, replace } => self.volume_rename(&name, to, replace),
+            VolumeChange::BackUpInTurn { name, service, version } => {
+                self.back_up_in_turn(&name, service, version)
+            }
             VolumeChange::BackupOverdue { name, since_ms } => {
                 self.stop_waiting_for_backup(&name, since_ms)
             }

@@ -590,6 +590,13 @@ impl<'a> ServicePlan<'a> {
     /// Adds the command that places one new task, on `only_node` if that is set, and reserves its
     /// resources in `capacity`. If the task cannot be placed, records the reason and returns false.
     fn place(&mut self, capacity: &mut FreeCapacity<'a>, only_node: Option<NodeId>) -> bool {
+        if let Some(node) = only_node {
+            let is_old = |task: &&TaskRecord| task.should_run && task.service == self.service.name;
+            let old_task = self.input.state.tasks.on(node).find(is_old);
+            if self.waits_for_backup_in_turn(node, old_task) {
+                return false;
+            }
+        }
         let node = match self.reserve_node(capacity, only_node) {
             Ok(node) => node,
             Err(reason) => {

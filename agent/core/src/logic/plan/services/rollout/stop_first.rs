@@ -2,8 +2,14 @@
 //! A task is *up* if it is running and healthy, has finished successfully, or is paused.
 
 use super::{ANY_NODE, ServicePlan};
-use crate::logic::plan::services::placement::FreeCapacity;
-use disco_model::{base::ids::NodeId, cluster::node::NodeState, services::task::TaskRecord};
+use crate::logic::{plan::services::placement::FreeCapacity, state::TurnBackup};
+use disco_model::{
+    base::{ids::NodeId, limits::DEVICE_BACKUP_WAIT_MS},
+    cluster::node::NodeState,
+    command::Command,
+    services::task::TaskRecord,
+    volumes::volume::VolumeChange,
+};
 
 /// How many old tasks may be stopped now.
 #[derive(Clone, Copy)]
@@ -109,8 +115,43 @@ impl<'a> ServicePlan<'a> {
             self.explain_why_not_replaced(task, "its node does not have the new image yet");
             return false;
         }
+        if self.waits_for_backup_in_turn(task.node, Some(task)) {
+            return false;
+        }
         self.stop(task);
         true
+    }
+
+    /// Whether `node` must wait with its update until its own volumes are backed up. Requests these
+    /// backups if necessary. `old_task` is the task that would be replaced.
+    pub(super) fn waits_for_backup_in_turn(
+        &mut self,
+        node: NodeId,
+        old_task: Option<&TaskRecord>,
+    ) -> bool {
+        let (input, service, version) = (self.input, self.service, self.target_version);
+        // A node that returns to an older version after a failure must not wait.
+        if version != service.version {
+            return false;
+        }
+        // The wait counts towards the update's deadline, so it must not use that up.
+        let limit_ms = DEVICE_BACKUP_WAIT_MS.min(self.assessor.deadline_ms(service) / 2);
+        let mut must_wait = false;
+        for (name, backup) in input.state.backups_in_turn(service, version, node, old_task) {
+            if matches!(backup, TurnBackup::Running(since_ms) if input.waited_ms(since_ms) >= limit_ms)
+            {
+                continue;
+            }
+            if !std::mem::replace(&mut must_wait, true) {
+                self.wait_reasons.push(format!("volume {name} is being backed up first"));
+            }
+            if matches!(backup, TurnBackup::Needed) {
+                let change =
+                    VolumeChange::BackUpInTurn { name, service: service.name.clone(), version };
+                self.commands.push(Command::Volume(change));
+            }
+        }
+        must_wait
     }
 
     /// Records in `self.wait_reasons` the `reason` why an old task is not being replaced now. On a

@@ -283,7 +283,7 @@ fn registry_login(
 }
 
 /// Derives a repository's secret from the cluster's key. Every manager can do so, so no log entry
-/// contains the secret.
+/// contains the secret. The name of a device's repository has the device's id.
 pub(super) fn repository_secret(
     repository: u64,
     state: &State,

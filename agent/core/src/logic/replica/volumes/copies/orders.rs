@@ -87,6 +87,7 @@ pub(super) fn copy_order(
         is_first: false,
         reports_large: false,
         spares_disk: false,
+        is_on_device: state.is_device(node),
         shares_pause: false,
         size: state.size_of(name),
         options: VolumeBackupOptions { pause_ms: 0, ..NIGHTLY.clone() },
@@ -150,7 +151,15 @@ fn move_order(
             } else {
                 Vec::new()
             };
-            BackupOrder { step: move_stage, volume: part.old, volume_node, images, ..base_order }
+            let is_on_device = state.is_device(moving.from);
+            BackupOrder {
+                step: move_stage,
+                volume: part.old,
+                volume_node,
+                is_on_device,
+                images,
+                ..base_order
+            }
         }
         MoveStep::Fill => BackupOrder {
             step: move_stage,
@@ -231,10 +240,6 @@ fn failover_images(
     config: &Config,
 ) -> Vec<(Image, Option<SecretValue>)> {
     let (node, _address) = &order.volume_node;
-    // A device gets only the images of tasks that it has.
-    if state.is_device(*node) {
-        return Vec::new();
-    }
     images_with_logins(*node, state.failover_containers(&order.name), state, config)
 }
 
@@ -248,10 +253,14 @@ fn backup_order(
 ) -> Option<BackupOrder> {
     let BackupOrder { repository, volume, at_ms, .. } = base_order;
     let target = state.repository(repository)?;
+    if !state.may_add_to(state.volume_by_number(volume)?.1, target) {
+        return None;
+    }
     let options = state.volume_backup_options(name).clone();
     let verify_ms = state.verify_period_ms(target);
     // An update of a service may be waiting for this backup, in which case less is verified.
-    let is_awaited_by_update = state.awaited_volumes().contains(name);
+    let is_awaited_by_update =
+        state.awaited_volumes().contains(name) || state.is_awaited_in_turn(name, at_ms);
 
     // Each of these features is off until the whole cluster runs the release that introduced it.
     // `PLACES` and `HISTORY` are just names for the version numbers of those releases.
@@ -296,9 +305,10 @@ fn backup_order(
 /// that has declared the command, even if others mount the same folder.
 fn pre_backup_task(volume_name: &str, node: NodeId, state: &State) -> Option<String> {
     let project = state.project_of_volume(volume_name);
-    let running = state.tasks.values().filter(|task| {
-        task.should_run && task.last_report.state == TaskState::Running && task.node == node
-    });
+    let running = state
+        .tasks
+        .on(node)
+        .filter(|task| task.should_run && task.last_report.state == TaskState::Running);
     let users = Vec::from_iter(state.users_of_volume(volume_name));
     let volume_users = running
         .filter(|task| ProjectName::from_full_name(&task.service) == project)

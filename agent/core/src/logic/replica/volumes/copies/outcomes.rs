@@ -222,8 +222,12 @@ impl Replica {
             return false;
         }
         // The cleanup frees space on Disco's own disk, but a folder that the user has chosen for
-        // backups may be on another one. A scheduled backup on its own disk asks for no cleanup.
-        if record.is_in_folder() || record.is_scheduled_on_own_disk.is_some() {
+        // backups may be on another one. A scheduled backup on its own disk asks for no cleanup,
+        // and neither does a device.
+        if record.is_in_folder()
+            || record.is_scheduled_on_own_disk.is_some()
+            || record.device.is_some()
+        {
             return false;
         }
         // Nothing is pruned until the whole cluster has been upgraded to a release that can do so.

@@ -7,7 +7,6 @@ use crate::logic::{kinds, state::State};
 use disco_model::{
     base::ids::NodeId,
     cluster::node::NodeRecord,
-    machines::node_image::is_volunteer,
     volumes::{
         backup_options::BackupDestination,
         copies::{Repository, RepositoryLocation},
@@ -72,7 +71,7 @@ impl State {
         if let Some(location) = self.choose_backup_location(configured, volume) {
             return Some(location);
         }
-        let own_node = self.nodes.get(&volume.node)?;
+        let own_node = self.nodes.get(&volume.node).filter(|node| !node.is_device())?;
         let is_online = self.is_present(own_node.id);
 
         // A node whose owner lets the cluster use only a share of the disk stores no backups.
@@ -103,7 +102,7 @@ impl State {
 
     /// Returns the nodes that can store backups when they are ready.
     pub(crate) fn backup_nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.nodes.values().filter(|node| may_store_backups(node)).map(|node| node.id)
+        self.servers().filter(|node| may_store_backups(node)).map(|node| node.id)
     }
 
     /// Returns where the volume's next backup goes: to the `configured` bucket or folder, or else
@@ -117,6 +116,11 @@ impl State {
             Some(BackupDestination::Bucket(bucket)) => {
                 Some(RepositoryLocation::Bucket(Box::new(bucket)))
             }
+            // A device stores no backups, so it uses the folder on a server.
+            Some(BackupDestination::Folder(folder)) if self.is_on_device(volume) => {
+                let server = self.choose_server_with_folder(volume, &folder)?;
+                Some(RepositoryLocation::Folder(server, folder))
+            }
             // The folder is on the volume's own node, which must still be in the cluster.
             Some(BackupDestination::Folder(folder)) if self.nodes.contains_key(&volume.node) => {
                 Some(RepositoryLocation::Folder(volume.node, folder))
@@ -126,11 +130,33 @@ impl State {
         }
     }
 
+    /// Chooses the server on which a device's volume is backed up to `folder`. Not every server need
+    /// have that folder, so prefer one that has stored a backup there, and move on after a failure.
+    fn choose_server_with_folder(&self, volume: &VolumeRecord, folder: &str) -> Option<NodeId> {
+        let servers =
+            Vec::from_iter(self.servers().filter(|it| self.takes_backups(it)).map(|it| it.id));
+        let server_of = |repository: &Repository| match &repository.location {
+            RepositoryLocation::Folder(node, path) if path == folder && servers.contains(node) => {
+                Some(*node)
+            }
+            _ => None,
+        };
+        let last = self.last_attempted_repository(volume);
+        let chosen = match last.and_then(|last| Some((last, server_of(last)?))) {
+            Some((last, server)) if last.newest.is_some() || last.failures == 0 => Some(server),
+            Some((_, failed)) => servers.iter().copied().find(|server| *server > failed),
+            None => self
+                .repositories()
+                .filter(|(_, it)| it.newest.is_some())
+                .find_map(|(_, it)| server_of(it)),
+        };
+        chosen.or(servers.first().copied())
+    }
+
     /// Chooses the node that stores the volume's next backup, other than the volume's own node.
     fn choose_backup_node(&self, volume: &VolumeRecord) -> Option<NodeId> {
         let candidates = || {
-            self.nodes
-                .values()
+            self.servers()
                 .filter(|node| node.id != volume.node && self.takes_backups(node))
                 .map(|node| node.id)
         };
@@ -187,8 +213,8 @@ impl State {
 }
 
 /// Whether this kind of node stores backups. A node that only lends a share of its disk does not,
-/// because backups could fill that share and stop its tasks. Nor does a volunteer's node, whose
-/// owner must not get the data of other services.
+/// because backups could fill that share and stop its tasks. Nor does a device or a
+/// volunteer's node, which must not get the data of other services.
 fn may_store_backups(node: &NodeRecord) -> bool {
-    node.offer().configured.disk.is_none() && !is_volunteer(node)
+    node.is_trusted() && node.offer().configured.disk.is_none()
 }

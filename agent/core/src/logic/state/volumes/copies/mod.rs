@@ -45,9 +45,13 @@
 //
 // A folder on one node cannot receive the backups of other nodes.
 
+mod devices;
 mod locations;
 mod requests;
 mod results;
+pub(super) mod table;
+
+pub(super) use devices::name_for_device;
 
 use crate::logic::state::State;
 use disco_model::volumes::{
@@ -83,12 +87,16 @@ impl State {
 
     /// The repositories with backups of this volume.
     pub fn repositories_of(&self, volume: u64) -> impl Iterator<Item = (u64, &Repository)> {
-        self.repositories()
-            .filter(move |(_, repository)| repository.volume == volume && !repository.is_obsolete)
+        self.volumes
+            .iter()
+            .flat_map(move |volumes| volumes.repositories.of_volume(volume))
+            .filter(|(_, repository)| !repository.is_obsolete)
+            .map(|(number, repository)| (*number, repository))
     }
 
     pub fn volume_by_number(&self, number: u64) -> Option<(&str, &VolumeRecord)> {
-        self.volumes().find(|(_, volume)| volume.number == number)
+        let (name, volume) = self.volumes.as_ref()?.by_name.of_volume(number).next()?;
+        Some((name, volume))
     }
 
     /// The newest backup of the data that the volume has now, and the number of its repository.

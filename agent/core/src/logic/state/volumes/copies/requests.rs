@@ -4,7 +4,7 @@
 //!
 //! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
 
-use super::BackupCause;
+use super::{BackupCause, name_for_device};
 use crate::logic::{
     kinds,
     state::{State, apply::CommandOutcome, events::bounded},
@@ -97,7 +97,17 @@ impl State {
         requested_node: Option<NodeId>,
     ) -> Result<RepositoryLocation, CommandOutcome> {
         let short_name = bounded(name, NAME_BYTES_MAX);
+        if let Some(device) = &volume.removed_device {
+            let reason =
+                format!("volume {short_name} was on the device {device}, which was removed");
+            return Err(CommandOutcome::refused("invalid", reason));
+        }
         let location = if let Some(node) = requested_node {
+            if let Some(device) = self.nodes.get(&node).filter(|node| node.is_device()) {
+                let reason =
+                    format!("{} is a device, and stores no backups; choose a server", device.name);
+                return Err(CommandOutcome::refused("invalid", reason));
+            }
             if node == volume.node {
                 let reason = format!(
                     "volume {short_name} itself is on this node: a backup must be on another one"
@@ -170,7 +180,9 @@ impl State {
     ) -> Option<u64> {
         self.repositories_of(volume.number)
             .filter(|(_, repository)| {
-                repository.location == *location && self.accepts_more_backups(repository)
+                repository.location == *location
+                    && self.accepts_more_backups(repository)
+                    && self.may_add_to(volume, repository)
             })
             .map(|(number, _)| number)
             .last()
@@ -204,7 +216,7 @@ impl State {
     ) -> bool {
         let repositories_max = self.capacity().repositories;
         self.writable_repository(volume, location).is_some()
-            || self.repositories().count() < repositories_max
+            || self.volumes.as_ref().map_or(0, |it| it.repositories.len()) < repositories_max
     }
 
     /// Marks a backup of the volume as due in its repository at `location`, which is created if
@@ -235,7 +247,7 @@ impl State {
             matches!(cause, BackupCause::Schedule | BackupCause::Migration)
                 && location == RepositoryLocation::Node(volume.node)
                 && self.allows(kinds::OWN_DISK_BACKUPS);
-        let new = self.new_repository(name, volume.number, location);
+        let new = self.new_repository(name, volume, location);
 
         // A new repository gets the next number from the counter `last`.
         let volumes = self.volumes.get_or_insert_default();
@@ -275,10 +287,14 @@ impl State {
     fn new_repository(
         &self,
         volume_name: &str,
-        volume_number: u64,
+        volume: &VolumeRecord,
         location: RepositoryLocation,
     ) -> Repository {
-        let repository_name = self.name_for_new_repository(volume_name, volume_number);
+        let device = self.device_of(volume);
+        let mut repository_name = self.name_for_new_repository(volume_name, volume.number);
+        if let Some(device) = device {
+            repository_name = name_for_device(&repository_name, device);
+        }
 
         // Repositories with the same name have the same password. If the user has confirmed saving
         // the password of any of them, copy that flag.
@@ -287,14 +303,15 @@ impl State {
             .filter(|(_, repository)| repository.name == repository_name)
             .find_map(|(_, repository)| repository.is_password_saved);
 
-        // The two names differ for a renamed volume, and for a bind mount, whose name is a path.
+        // The two names differ for a renamed volume, on a device, and for a bind mount's path.
         // Only then is the volume's name stored, in `owner`.
         let owner =
             if repository_name == volume_name { None } else { Some(volume_name.to_owned()) };
         Repository {
             is_password_saved,
             owner,
-            ..Repository::new(volume_number, &repository_name, location, self.stamp_ms)
+            device,
+            ..Repository::new(volume.number, &repository_name, location, self.stamp_ms)
         }
     }
 
@@ -314,7 +331,7 @@ impl State {
         {
             // `owner` is set only if the volume's name differs from the repository's.
             let was_volume_renamed = current.owner.is_some();
-            if was_volume_renamed {
+            if was_volume_renamed && current.device.is_none() {
                 return current.name.clone();
             }
         }

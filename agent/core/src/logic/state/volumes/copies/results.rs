@@ -55,6 +55,7 @@ impl State {
         };
         let was_large = repository.is_large.take().is_some();
 
+        self.forget_absences(volume);
         self.clean_up_older_backups(volume, number);
         self.clean_up_other_repositories(volume, number, has_failed_read);
 
@@ -244,11 +245,16 @@ impl State {
     }
 
     /// Frees disk space for the next attempt, after a backup into the repository `number` has
-    /// failed on a full disk. Does nothing if the repository has no backup yet.
+    /// failed on a full disk.
     fn free_space_after_failed_backup(&mut self, number: u64) {
         let supports_pruning = self.allows(kinds::PRUNING);
         let Some(repository) = self.repository_mut(number) else { return };
+        let location = repository.location.clone();
         if repository.newest.is_none() {
+            // The backups of devices must not keep a server from making its first one.
+            if repository.device.is_none() {
+                self.try_delete_device_backups(&location, false);
+            }
             return;
         }
 
@@ -264,8 +270,9 @@ impl State {
         // backup on the volume's own disk. So delete old backups there now. The latter deletes only
         // backups of its own kind.
         let is_unasked = repository.is_scheduled_on_own_disk.is_some();
-        if repository.is_in_folder() || is_unasked {
-            let location = repository.location.clone();
+        if repository.device.is_some() {
+            self.delete_own_backups_of_device(number);
+        } else if repository.is_in_folder() || is_unasked {
             self.delete_backups_for_room(&location, is_unasked);
         }
     }

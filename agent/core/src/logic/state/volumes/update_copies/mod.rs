@@ -23,8 +23,11 @@
 // - No backup is made with `backup: false`, without a destination (a node with a `disk` share
 //   stores no backups), while the disk is away, or if a new repository would get more than 10 GiB.
 
+mod in_turn;
 mod last_pass;
 mod linked;
+
+pub(crate) use in_turn::TurnBackup;
 
 use super::copies::BackupCause;
 use crate::logic::{
@@ -34,7 +37,8 @@ use crate::logic::{
 use disco_model::{
     base::{
         ids::NodeId,
-        limits::{COPY_UNASKED_BYTES_MAX, LINKED_BACKUP_WAIT_MS},
+        limits::{COPY_UNASKED_BYTES_MAX, DEVICE_BACKUP_WAIT_MS, LINKED_BACKUP_WAIT_MS},
+        per_node,
     },
     services::{
         container::Image,
@@ -66,6 +70,10 @@ pub(crate) enum UpdateBackupPlan {
     BestEffort,
     /// A backup is tried on the volume's own disk, which may lack the room.
     OwnDisk,
+    /// The volume is on a device. A backup is tried, for a limited time.
+    OnDevice,
+    /// Each node's volume is backed up when that node's turn comes. See `in_turn`.
+    InTurn,
     /// The volume belongs to another service. A backup is tried, for a limited time.
     Linked,
     /// The service waits for the volume's lost node, and the backup is planned when that is back.
@@ -86,6 +94,8 @@ impl UpdateBackupPlan {
                 | UpdateBackupPlan::First
                 | UpdateBackupPlan::BestEffort
                 | UpdateBackupPlan::OwnDisk
+                | UpdateBackupPlan::OnDevice
+                | UpdateBackupPlan::InTurn
                 | UpdateBackupPlan::Linked
         )
     }
@@ -127,6 +137,10 @@ impl State {
 
         for volume in spec.writable_mounts() {
             if self.image_has_written_to(name, spec, &container.image, volume) {
+                continue;
+            }
+            if per_node::is_pattern(volume) {
+                plans.extend(self.plan_backups_in_turn(volume, options).map(|plan| (volume, plan)));
                 continue;
             }
             match self.plan_update_backup_of(volume, options) {
@@ -245,12 +259,13 @@ impl State {
     /// Decides how far an update can rely on a backup of the volume to `location`, judging by the
     /// volume's earlier backups:
     /// - `TooLarge`: the backup could take too long, so the update does not wait for it.
+    /// - `OnDevice`: the volume's device may go absent at any time.
     /// - `OwnDisk`: the backup would go to the volume's own disk.
     /// - `First`: the volume has never been backed up.
     /// - `BestEffort`: the previous backup has failed.
     /// - `Promised`: the backup should work, so the update stops if it fails.
     ///
-    /// In the three middle cases, the backup is tried, but the update goes ahead if it fails.
+    /// In the four middle cases, the backup is tried, but the update goes ahead if it fails.
     fn plan_backup_to(
         &self,
         volume: &VolumeRecord,
@@ -278,6 +293,8 @@ impl State {
 
         if may_take_too_long || target_repository.is_some_and(|it| it.is_large.is_some()) {
             UpdateBackupPlan::TooLarge
+        } else if self.is_on_device(volume) {
+            UpdateBackupPlan::OnDevice
         } else if *location == RepositoryLocation::Node(volume.node) {
             // The volume's own disk may lack the space.
             UpdateBackupPlan::OwnDisk
@@ -341,6 +358,9 @@ impl State {
         for (volume, plan) in
             self.plan_update_backups(name, spec, self.project_backup_options(name))
         {
+            if plan == UpdateBackupPlan::InTurn {
+                continue;
+            }
             // A promise outlasts the absence of a node.
             let last = of_last_update.iter().find(|backup| backup.volume == volume);
             let was_promised = is_last_update_unfinished
@@ -432,12 +452,15 @@ impl State {
     /// If an update waits for this backup only for a limited time, returns when the wait began, and
     /// how long it may last.
     pub(crate) fn limited_wait_ms(&self, backup: &UpdateBackup) -> Option<(u64, u64)> {
+        let is_on_device = self.volume(&backup.volume).is_some_and(|it| self.is_on_device(it));
         let limit_ms = if backup.is_in_last_pass() {
             self.volume_backup_options(&backup.volume).pause_ms
-        } else {
+        } else if backup.is_linked.is_some() {
             LINKED_BACKUP_WAIT_MS
+        } else {
+            DEVICE_BACKUP_WAIT_MS
         };
-        Some((backup.limited_wait_since_ms()?, limit_ms))
+        Some((backup.limited_wait_since_ms(is_on_device)?, limit_ms))
     }
 
     /// Lets the updates continue that have waited for a backup of `volume` since `since_ms`, and
@@ -447,8 +470,9 @@ impl State {
         volume: &str,
         since_ms: u64,
     ) -> CommandOutcome {
+        let is_on_device = self.volume(volume).is_some_and(|it| self.is_on_device(it));
         let is_overdue = |backup: &&mut UpdateBackup| {
-            backup.volume == volume && backup.limited_wait_since_ms() == Some(since_ms)
+            backup.volume == volume && backup.limited_wait_since_ms(is_on_device) == Some(since_ms)
         };
         for backup in self.update_backups_mut().filter(is_overdue) {
             if backup.is_in_last_pass() {
