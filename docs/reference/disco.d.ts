@@ -266,7 +266,7 @@ declare class Cluster {
   nodes(): Promise<ClusterNode[]>;
   /** the services of this project */
   services(): Promise<ServiceStatus[]>;
-  /** what the nodes, and this project's tasks, use during the next second; not in configure() */
+  /** what the servers, and this project's tasks there, use during the next second; not in configure() */
   usage(): Promise<NodeUsage[]>;
   leader(): Promise<ClusterNode | null>;
   /** a key of this project in the replicated key-value store */
@@ -453,6 +453,8 @@ interface ClusterEvent { id: number; at: number; name: EventName; subject: strin
 interface ClusterNode {
   id: string; name: string; address: string; role: "manager" | "worker"; state: "joining" | "ready" | "unreachable" | "draining" | "lost" | "left"; leader: boolean;
   cpus: number; memory: number; labels: Record<string, string>; instance: string | null; joined_ms: number; since_ms: number;
+  /** for a device: the services whose newest version it lacks */
+  behind: string[];
   reason: string | null; preference: "manager" | "worker" | null; clock_ahead_ms: number; task_users: "own" | "daemon" | "former" | null; toString(): string;
   /** its processes that run another binary than its daemon: see docs/reference/upgrades.md */
   old_processes: { role: "runner" | "links" | "ingress"; pid: number | null; code: string; why: string | null }[];
@@ -634,8 +636,9 @@ interface ServiceSpec {
    * Only an explicit `deadline` ends it.
    * Defaults: `order` "start-first" unless the service has a volume, `parallel` 1, `deadline` 5 min. A failed update goes back, unless its
    * image has run on a volume; `rollback: true` allows that too (docs/concepts/updates.md).
+   * `only`, like "ring=test", sends this version only to the devices with that label (docs/reference/devices.md).
    */
-  update?: { order?: "start-first" | "stop-first"; parallel?: number; rollback?: boolean; deadline?: Duration; before?: (string | Secret)[] };
+  update?: { order?: "start-first" | "stop-first"; parallel?: number; rollback?: boolean; deadline?: Duration; before?: (string | Secret)[]; only?: string };
 }
 /** The options of a container. They need `image`. */
 interface ServiceSpec {

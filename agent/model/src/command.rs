@@ -651,6 +651,14 @@ pub enum Command {
         #[n(2)]
         step: LateStep,
     },
+    /// Restarts the service's tasks on one node (kind 14).
+    #[n(295)]
+    ServiceRestartOn {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        node: NodeId,
+    },
     /// Carries out these commands in order, or none of them if one is refused (kind 10).
     #[n(250)]
     Batch(#[n(0)] Vec<Command>),
@@ -668,6 +676,7 @@ impl Command {
             Declare { .. } => CommandTopic::Declaration(project::ProjectName::FIRST),
             ServiceSet { name, .. } => CommandTopic::Service(owner(name)),
             ServiceScale { name, .. }
+            | ServiceRestartOn { name, .. }
             | ServiceRestart(name)
             | ServiceRollback(name)
             | ServiceRemove(name) => CommandTopic::ServiceOperation(owner(name)),
@@ -797,6 +806,7 @@ impl Command {
             | ScriptLed(_)
             | ServiceScale { .. } => false,
             ServiceRestart(_)
+            | ServiceRestartOn { .. }
             | ServiceRollback(_)
             | ServiceRemove(_)
             | NodeDrain { .. }
@@ -915,7 +925,7 @@ impl Command {
             Batch(commands) => commands.iter().map(Command::kind).fold(10, u32::max),
             NodeRoom { .. } | NodePortInUse { .. } => 9,
             NodeMemoryKills { .. } | ServiceStopFirst { .. } => 11,
-            ServiceLateUpdate { .. } => 14,
+            ServiceLateUpdate { .. } | ServiceRestartOn { .. } => 14,
             Volume(change) => change.kind(),
             ImageSet { .. } | ImageRemove(_) | ServiceImage { .. } | ServiceRun(_) => 7,
             Certificate(CertificateChange::Failed { demanded_ms: Some(_), .. }) => 14,

@@ -516,7 +516,8 @@ coded! {
             "service {service}: the update stopped: {why}",
 
         /// The service's newest version has failed on a [node that has
-        /// returned](docs/concepts/updates.md#absent-nodes). The other nodes keep that version.
+        /// returned](docs/concepts/updates.md#absent-nodes), or on a device. The other nodes keep
+        /// that version.
         UpdateFailedOnNode = "update_failed_on_node" { service: String, node: String, why: String } =>
             "service {service}: the update failed on {node}: {why}; `disco service restart {service}` \
              tries again",

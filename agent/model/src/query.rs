@@ -674,6 +674,8 @@ pub struct ServiceView {
     pub ties: Vec<crate::volumes::ties::PlacementConstraint>,
     /// How long the first health check waits in the current start on a new volume, or 0.
     pub first_check_delay_ms: u64,
+    /// `None` if the service is not placed on devices.
+    pub devices: Option<crate::services::service_record::DeviceProgress>,
 }
 
 /// A service whose tasks will run as another Unix user after a later step: the end of an upgrade,

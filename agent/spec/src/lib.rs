@@ -235,6 +235,7 @@ mod tests {
                 shares_data: None,
                 written_start_first: None,
                 written_default_deadline: None,
+                only: None,
                 written_rollback: Some(true),
             },
             ..ServiceSpec::default()

@@ -2,16 +2,19 @@
 //! those of the old version in a rolling update.
 
 use super::{
-    fields::{Fields, boolean, duration, integer},
+    fields::{Fields, boolean, duration, integer, text},
     secrets::command_words,
 };
 use disco_model::{
     base::limits::{COMMAND_ARGUMENTS_MAX, TASKS_MAX},
     services::{
         health::HealthCheck,
-        service::{ServiceSpec, UpdateSpec},
+        service::{Replicas, ServiceSpec, UpdateSpec},
     },
 };
+
+/// More than the key and the value of any label.
+const ONLY_BYTES_MAX: usize = 1024;
 
 /// Reads `update` into `spec`. Call this after `health` has been read, because `update.rollback`
 /// defaults to whether the service declares a health check. `ServiceSpec::rolls_back_on_failure`
@@ -20,9 +23,12 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     let health_check = spec.health.as_ref().and_then(|health| health.check.as_ref());
     spec.update.rollback = health_check.is_some_and(|check| *check != HealthCheck::Off);
 
-    let allowed_fields = ["order", "parallel", "rollback", "deadline", "before"];
+    let allowed_fields = ["order", "parallel", "rollback", "deadline", "before", "only"];
     let Some(update) = fields.nested_object("update", &allowed_fields)? else { return Ok(()) };
     spec.update = read_strategy(&update, &spec.update)?;
+    if spec.update.only.is_some() {
+        check_only(spec)?;
+    }
 
     // `before` is a command, such as a migration, that runs before the tasks are replaced.
     spec.migration_command = update.read("before", command_words)?;
@@ -52,12 +58,29 @@ fn read_strategy(update: &Fields, defaults: &UpdateSpec) -> Result<UpdateSpec, S
         // Also record what the user wrote explicitly, to tell it from the defaults later.
         written_rollback: rollback,
         written_default_deadline: None,
+        only: update.read("only", text)?,
         written_start_first: explicit_start_first,
         // With volumes, an explicit `start-first` also lets the old and the new task write to the
         // same data. The image may add volumes later, so set both fields for now. The cluster keeps
         // `shares_data` if the service is stateful, and otherwise `written_start_first`.
         shares_data: explicit_start_first,
     })
+}
+
+/// Checks that `update.only` is one label, and that the service has a task on each device.
+fn check_only(spec: &ServiceSpec) -> Result<(), String> {
+    let is_label = spec.update.only_label().is_some_and(|(key, value)| {
+        !key.is_empty() && key.trim() == key && value.trim() == value && !value.contains([',', '='])
+    });
+    if !is_label || spec.update.only.as_ref().is_some_and(|only| only.len() > ONLY_BYTES_MAX) {
+        return Err("`update.only` must be one label, like \"ring=test\"".into());
+    }
+    if spec.replicas != Replicas::EveryNode {
+        return Err("`update.only` needs a service that runs on every device: set `replicas: \
+                    \"every-node\"`, or `mode: global` in a Compose file"
+            .into());
+    }
+    Ok(())
 }
 
 /// Validates the `command` in `update.before`, and checks that the service, whose spec has these
@@ -93,6 +116,23 @@ mod tests {
         ] {
             let spec = super::super::parse("web", &json!({ "command": ["x"], "update": update }));
             assert_eq!(spec.map(|spec| spec.update.has_explicit_deadline()), Ok(is_explicit));
+        }
+    }
+
+    #[test]
+    fn only_is_one_label_of_a_service_on_every_node() {
+        for (replicas, only, error) in [
+            (json!("every-node"), json!("ring=test"), ""),
+            (json!("every-node"), json!("ring"), "must be one label"),
+            (json!("every-node"), json!("=test"), "must be one label"),
+            (json!("every-node"), json!("ring=a,site=b"), "must be one label"),
+            (json!("every-node"), json!("ring = test"), "must be one label"),
+            (json!(2), json!("ring=test"), "runs on every device"),
+        ] {
+            let options =
+                json!({ "command": ["x"], "replicas": replicas, "update": { "only": only } });
+            let found = super::super::parse("web", &options).err().unwrap_or_default();
+            assert!(found.contains(error) && found.is_empty() == error.is_empty(), "{found}");
         }
     }
 

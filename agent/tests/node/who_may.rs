@@ -137,7 +137,7 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
         "Disco/Logs" => disco.logs(logs()).await.map(drop),
         "Disco/IssueAdmin" => disco.issue_admin(v1::IssueAdminRequest::default()).await.map(drop),
         "Disco/KeepProgram" => disco.keep_program(stream::empty()).await.map(drop),
-        "Disco/Usage" => disco.usage(v1::Done {}).await.map(drop),
+        "Disco/Usage" => disco.usage(v1::UsageRequest::default()).await.map(drop),
         "Disco/UsageHistory" => disco.usage_history(v1::HistoryRequest::default()).await.map(drop),
         "Disco/Machine" => disco.machine(v1::MachineRequest::default()).await.map(drop),
         "Disco/Exec" => disco.exec(stream::empty()).await.map(drop),

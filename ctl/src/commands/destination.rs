@@ -220,7 +220,7 @@ fn may_change(command: &Command) -> bool {
         Help(_) | Version | Manual | Completions(_) | Names(_) | Config(_) | Autostart(_) => false,
         Init { .. } | InitHost(_) | InitImage(_) | Add { .. } | Connect(_) => false,
         Ls | List { .. } | Status { .. } | Doctor | Plan | History { .. } | NodeId(_) => false,
-        Logs(_) | LogsOfMany(..) | BuildLogs(_) | Events { .. } | Top | Metrics { .. } => false,
+        Logs(_) | LogsOfMany(..) | BuildLogs(_) | Events { .. } | Top { .. } | Metrics { .. } => false,
         TopHistory(_) | Ui { .. } | Forward { .. } | Export { .. } | ListFiles { .. } => false,
         Everyday(EverydayCommand::Ps(_) | EverydayCommand::Port(_))
         | Ca(CaCommand::Ls { .. })

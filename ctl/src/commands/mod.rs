@@ -189,7 +189,7 @@ async fn dispatch(
             services::list::run(session()?, name.as_deref(), stale).await
         }
         Command::NodeId(name) => cluster::node::id(global, out, spawner, name.as_deref()).await,
-        Command::Top => cluster::top::run(session()?).await,
+        Command::Top { node } => cluster::top::run(session()?, node).await,
         Command::TopHistory(wanted) => cluster::top::history::run(session()?, wanted).await,
         Command::Metrics { listen, health } => {
             cluster::metrics::run(session()?, spawner, listen, health).await

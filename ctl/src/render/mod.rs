@@ -1,6 +1,7 @@
 //! Renders the cluster's answers: as tables for people, and as JSON for programs. The current time
 //! and the colour setting are arguments, so that tests always get the same text.
 
+pub mod devices;
 pub mod json;
 pub mod losses;
 pub mod metrics;

@@ -188,6 +188,8 @@ fn note(service: &v1::Service) -> String {
         notes.push(format!("{} asleep", service.asleep));
     }
 
+    notes.extend(super::devices::lag(service));
+
     // Finally, say what the service is waiting for, or why a task fits on no node (`unplaced`). A
     // blocked service already has its note from above.
     match service.condition() {

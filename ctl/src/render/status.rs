@@ -1,6 +1,6 @@
 //! Shows the whole cluster (for `disco status`), as well as individual nodes and instances.
 
-use super::{previews, public::PublicSection, services};
+use super::{devices, previews, public::PublicSection, services};
 use crate::terminal::{
     live::ShrinkableBlock::{self, First, Last},
     out::with_flags,
@@ -50,8 +50,8 @@ pub fn blocks(
     // `plain` makes text safe for the terminal. `with_flags` adds `--local` to any commands that
     // the text suggests, if this command has that flag.
     let problems = || {
-        let lines = (0..status.problems.len())
-            .map(|index| super::restart_advice::problem_text(status, index))
+        let lines = problem_lines(status)
+            .into_iter()
             .map(|problem| format!("  {}\n", paint.yellow(&with_flags(&plain(&problem)))));
         format!("{}\n{}", paint.bold("problems"), lines.collect::<String>())
     };
@@ -61,9 +61,12 @@ pub fn blocks(
         format!("{}\n{}", paint.bold("last events"), lines.collect::<String>())
     };
 
+    let lists_devices = status.nodes.len() - status.servers().count() <= devices::LISTED_MAX;
+
     // Notes about the nodes' helper processes that still run an older release.
+    let listed_nodes = status.nodes.iter().filter(|node| lists_devices || !node.is_device());
     let outdated_processes = super::old_processes::lines(
-        status.nodes.iter().map(|node| (node.name.as_str(), &node.old_processes[..])),
+        listed_nodes.map(|node| (node.name.as_str(), &node.old_processes[..])),
     );
     let notes: String = status
         .notes
@@ -76,7 +79,7 @@ pub fn blocks(
         headline(status, paint),
         block(!status.problems.is_empty(), &problems),
         public.clone().only(&names).screen(traffic, paint),
-        block(true, &|| nodes(status, now_ms, paint)),
+        block(true, &|| nodes(status, lists_devices, now_ms, paint) + &devices::summary(status)),
         block(!listed.is_empty(), &|| services::screen(&listed, paint)),
         block(!status.instances.is_empty(), &|| instances(&status.instances, &status.nodes, paint)),
         previews::tables(status, public, paint),
@@ -84,6 +87,30 @@ pub fn blocks(
         block(!status.events.is_empty(), &events),
         block(!certified.is_empty(), &|| certificates(&certified, now_ms, paint)),
     ]
+}
+
+/// Returns the texts of the problems. With devices, a kind of problem that occurs often is shown a
+/// few times and then counted.
+fn problem_lines(status: &v1::Status) -> Vec<String> {
+    const ALIKE_MAX: usize = 5;
+    let has_devices = status.nodes.iter().any(v1::Node::is_device);
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut lines = Vec::new();
+    for index in 0..status.problems.len() {
+        let coded = status.problem_codes.get(index).filter(|_| has_devices);
+        let count =
+            coded.map(|coded| *counts.entry(&coded.code).and_modify(|it| *it += 1).or_insert(1));
+        if count.is_none_or(|count| count <= ALIKE_MAX) {
+            lines.push(super::restart_advice::problem_text(status, index));
+        }
+    }
+    for (code, count) in counts.into_iter().filter(|(_, count)| *count > ALIKE_MAX) {
+        let more = count - ALIKE_MAX;
+        lines.push(format!(
+            "and {more} more of the kind `{code}`: `disco status --json` lists them"
+        ));
+    }
+    lines
 }
 
 /// Renders the compact form of `disco status`. It begins with a verdict and any crashed services,
@@ -163,20 +190,20 @@ fn counts_as_ready(node: &v1::Node, status: &v1::Status) -> bool {
 /// Returns the status's first line, for example
 /// `cluster lab 1f0c27a9: leader n1, 1 of 3 nodes ready, 3 managers`.
 pub fn headline(status: &v1::Status, paint: Paint) -> String {
-    let ready = status.nodes.iter().filter(|node| counts_as_ready(node, status)).count();
+    let ready = status.servers().filter(|node| counts_as_ready(node, status)).count();
     let managers = status.nodes.iter().filter(|n| n.role == "manager").count();
     // `desired_nodes` does not count nodes that were started by hand, so the cluster may have more
     // nodes.
     let nodes = status
-        .nodes
-        .iter()
+        .servers()
         .filter(|n| !n.is(NodeState::Left))
         .count()
         .max(status.desired_nodes as usize);
 
     // Only a leader notices that a node is lost.
     let counts = format!(
-        "{ready} of {nodes} nodes ready{}",
+        "{ready} of {nodes} {} ready{}",
+        if status.nodes.iter().any(v1::Node::is_device) { "servers" } else { "nodes" },
         if status.leader.is_some() { "" } else { " when last known" }
     );
     let counts = if ready == nodes && status.leader.is_some() {
@@ -201,16 +228,23 @@ pub fn headline(status: &v1::Status, paint: Paint) -> String {
 }
 
 /// Renders the table of nodes, sorted by name. The last column marks the leader, or says why a node
-/// is not ready.
-pub fn nodes(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
+/// is not ready, and what a device has in an old version. Devices come last, if `lists_devices`.
+pub fn nodes(status: &v1::Status, lists_devices: bool, now_ms: u64, paint: Paint) -> String {
     let mut table = Table::new(&["NODE", "ID", "ADDRESS", "ROLE", "STATE", "SINCE", "TASKS", ""]);
-    let mut sorted: Vec<_> = status.nodes.iter().collect();
-    sorted.sort_by_key(|n| (&n.name, &n.id));
+    let mut sorted =
+        Vec::from_iter(status.nodes.iter().filter(|n| lists_devices || !n.is_device()));
+    sorted.sort_by_key(|n| (n.is_device(), &n.name, &n.id));
     for node in sorted {
         let note = match node.state() {
             Some(NodeState::Ready) if node.leader => "leader",
             Some(NodeState::Ready) => "",
             _ => node.reason.as_str(),
+        };
+        let behind = devices::what_is_behind(node).join(", ");
+        let note = match (note, behind.as_str()) {
+            (note, "") => note.to_owned(),
+            ("", behind) => format!("behind: {behind}"),
+            (note, behind) => format!("behind: {behind}; {note}"),
         };
         table.row(&[
             &node.name,
@@ -220,7 +254,7 @@ pub fn nodes(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
             &node.state,
             &age(now_ms, since(node)),
             &services::tasks_on(status, &node.id).len().to_string(),
-            note,
+            &note,
         ]);
     }
     table.render(

@@ -89,6 +89,9 @@ pub fn write(
             WriteOp::Command(Command::ServiceScale { name: scale.name, replicas: scale.replicas })
         }
         Wire::ServiceRestart(service) => WriteOp::Command(Command::ServiceRestart(service.name)),
+        Wire::ServiceRestartOn(v1::ServiceOnNode { name, node }) => {
+            WriteOp::Command(Command::ServiceRestartOn { name, node: node_id(&node)? })
+        }
         Wire::ServiceRollback(service) => WriteOp::Command(Command::ServiceRollback(service.name)),
         Wire::ServiceRemove(service) => WriteOp::Command(Command::ServiceRemove(service.name)),
         Wire::NodeDrain(drain) => WriteOp::NodeDrain { node: drain.node, drain: drain.drain },

@@ -262,6 +262,15 @@ pub fn status(view: StatusView) -> v1::Status {
     let node_info: BTreeMap<_, _> =
         view.nodes.iter().map(|node| (node.id, (node.state, node.address.clone()))).collect();
 
+    let device_progress: Vec<_> =
+        view.services.iter().map(|service| device_progress(service, &view.nodes)).collect();
+    let mut behind: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
+    for service in &view.services {
+        for node in service.devices.iter().flat_map(|devices| &devices.behind) {
+            behind.entry(*node).or_default().push(service.record.name.clone());
+        }
+    }
+
     // Show why a node cannot hold a mirror only if the cluster uses mirrors.
     let has_mirrors = view.volumes.iter().any(|volume| volume.mirror.is_some());
     let convert_node = |record: NodeRecord| {
@@ -273,7 +282,9 @@ pub fn status(view: StatusView) -> v1::Status {
         } else {
             None
         };
+        let behind = behind.remove(&record.id).unwrap_or_default();
         let node = node(record, leader, &voters, &view.wrong_clocks, &view.task_users);
+        let node = v1::Node { behind, ..node };
         with_reach(
             v1::Node { old_processes, cannot_mirror: mirror_obstacle.unwrap_or_default(), ..node },
             unreachable_reason,
@@ -315,7 +326,11 @@ pub fn status(view: StatusView) -> v1::Status {
         services: view
             .services
             .into_iter()
-            .map(|service| self::service(service, &node_info, keeps_shared_files))
+            .zip(device_progress)
+            .map(|(service, devices)| v1::Service {
+                devices,
+                ..self::service(service, &node_info, keeps_shared_files)
+            })
             .collect(),
         // The tasks of removed services that have not ended yet: their number, and the service of
         // each.
@@ -612,6 +627,7 @@ fn service(
         condition,
         ties,
         first_check_delay_ms,
+        devices: _,
     } = view;
     // A tie is something, such as a volume, that restricts the service to certain nodes.
     let ties = ties.into_iter().map(|tie| v1::Tie {
@@ -697,6 +713,7 @@ fn service(
                 is_lost && late.failure.is_none()
             })
             .count() as u32,
+        devices: None,
         ties: ties.collect(),
         first_check_delay_ms,
         roll_problem,
@@ -723,6 +740,19 @@ fn service(
             .unwrap_or_default(),
         name: record.name,
     }
+}
+
+fn device_progress(service: &ServiceView, nodes: &[NodeRecord]) -> Option<v1::DeviceProgress> {
+    let devices = service.devices.as_ref()?;
+    let failed = nodes.iter().filter(|node| devices.failed.contains(&node.id));
+    Some(v1::DeviceProgress {
+        updated: devices.updated,
+        behind: devices.behind.len() as u32,
+        failed: failed.map(|node| node.name.clone()).collect(),
+        absent: devices.absent,
+        excluded: devices.excluded,
+        only: service.record.spec().update.only.clone().unwrap_or_default(),
+    })
 }
 
 /// Returns the services without which `spec` cannot run: the dependencies that must not fail, and
@@ -996,7 +1026,8 @@ fn node(
             .iter()
             .find(|clock| clock.node == record.id)
             .map_or(0, |clock| clock.ahead_ms),
-        // The caller fills in these two fields, and `cannot_be_called` for a server.
+        // The caller fills in these three fields, and `cannot_be_called` for a server.
+        behind: Vec::new(),
         old_processes: Vec::new(),
         cannot_mirror: String::new(),
         // Whether each service runs as its own Unix user, or all run as the daemon's.

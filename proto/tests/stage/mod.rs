@@ -391,7 +391,10 @@ impl v1::disco_server::Disco for Echo {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn usage(&self, _: Request<v1::Done>) -> Result<Response<v1::UsageReply>, Status> {
+    async fn usage(
+        &self,
+        _: Request<v1::UsageRequest>,
+    ) -> Result<Response<v1::UsageReply>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 

@@ -583,6 +583,12 @@ pub const TUNNELS_MAX: usize = 24;
 /// Maximum number of streams of task logs that one node serves at once. A command takes one, however
 /// many services it shows.
 pub const LOG_STREAMS_MAX: usize = 48;
+/// `disco logs` and `disco top` call this many devices at a time.
+pub const DEVICES_ASKED_AT_ONCE: usize = 48;
+/// `disco logs -f` follows at most this many devices. `--node` follows any other.
+pub const DEVICES_FOLLOWED_MAX: usize = 500;
+/// Without `--node` or `-f`, `disco logs` reads at most this many bytes from each device.
+pub const DEVICE_LOG_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// A node keeps the history of CPU, memory and requests in one file for each day, and keeps this
 /// many files.
 pub const HISTORY_FILES_KEPT: usize = 9;

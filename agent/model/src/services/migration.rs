@@ -50,7 +50,7 @@ impl ServiceSpec {
             migration_command: self.migration_command.clone(),
             stop_signal: self.stop_signal,
             stop_timeout_ms: self.stop_timeout_ms,
-            update: self.update,
+            update: super::service::UpdateSpec { only: None, ..self.update.clone() },
             // Reserve nothing: the old tasks do not stop for the migration, so on a full node it
             // would wait for ever. Its limits still apply.
             reserve: Some(Reservation::default()),

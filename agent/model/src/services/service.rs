@@ -287,6 +287,9 @@ impl ServiceSpec {
         let routes = || self.public.iter().flat_map(|public| public.routes.iter().flatten());
 
         // Test the newest kind first, because the first match decides.
+        if self.update.only.is_some() {
+            return 14;
+        }
         if self.update.written_default_deadline.is_some() || self.omits_addresses.is_some() {
             return 14;
         }
@@ -799,6 +802,7 @@ impl ServiceSpec {
             option("update.order", [update_order.to_owned()]),
             option("update.before", before.clone().unwrap_or_default()),
             option("update.parallel", [update.parallel.to_string()]),
+            option("update.only", update.only.clone()),
             option("update.rollback", update.written_rollback.map(|is_on| is_on.to_string())),
             option("update.deadline", [units::duration(update.deadline_ms) + deadline_note]),
         ];

@@ -174,7 +174,7 @@ pub enum Migration {
     Running,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct UpdateSpec {
     /// Whether the new replica starts before the old replica stops.
     #[n(0)]
@@ -204,9 +204,17 @@ pub struct UpdateSpec {
     /// the default (kind 14).
     #[n(7)]
     pub written_default_deadline: Option<bool>,
+    /// A label like `ring=test`. Only the devices that have it get this version (kind 14).
+    #[n(8)]
+    pub only: Option<String>,
 }
 
 impl UpdateSpec {
+    /// Returns the key and the value of the label in `only`.
+    pub fn only_label(&self) -> Option<(&str, &str)> {
+        self.only.as_ref()?.split_once('=')
+    }
+
     /// Whether the user has written `deadline`. Only such a deadline ends a running migration.
     pub fn has_explicit_deadline(&self) -> bool {
         self.written_default_deadline.is_some()
@@ -230,6 +238,7 @@ impl Default for UpdateSpec {
             written_start_first: None,
             written_rollback: None,
             written_default_deadline: None,
+            only: None,
         }
     }
 }

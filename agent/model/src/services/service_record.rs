@@ -165,6 +165,35 @@ pub struct ServiceRecord {
     /// The versions in `specs` whose placement has selected devices when it was applied (kind 14).
     #[n(90)]
     pub device_versions: Option<Vec<u64>>,
+    /// For a service that runs on every device, from its second version on (kind 14).
+    #[n(95)]
+    pub former: Option<Box<FormerVersion>>,
+}
+
+/// The last version that was deployed to all devices of a service. The devices that `update.only`
+/// excludes run it, and so does a new device while the update is halted.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct FormerVersion {
+    #[n(0)]
+    pub version: u64,
+    /// A user has restarted the service, so the excluded devices replace their tasks up to this one.
+    #[n(1)]
+    pub restarts_up_to: Option<TaskNumber>,
+}
+
+/// How far a service's newest version has got on devices, for the status.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DeviceProgress {
+    /// The number of devices on which it has worked.
+    pub updated: u32,
+    /// The devices that lack it, for any reason.
+    pub behind: Vec<NodeId>,
+    /// Those of `behind` on which the update has failed.
+    pub failed: Vec<NodeId>,
+    /// How many of `behind` are absent, and get the version when they return.
+    pub absent: u32,
+    /// How many of `behind` lack the label of `update.only`.
+    pub excluded: u32,
 }
 
 /// How the cluster knows that a service is meant to keep running.
@@ -182,7 +211,8 @@ pub enum LongRunning {
 /// The part of a service's update that absent nodes have postponed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LateUpdate {
-    /// The nodes that have missed an update, and have not run the newest version since.
+    /// The nodes that have missed an update or have begun their turn in it, and have
+    /// not run the newest version since.
     #[n(0)]
     pub nodes: BTreeMap<NodeId, LateNode>,
     /// The update is in progress, but has nothing to do until an absent node returns.
@@ -198,6 +228,9 @@ pub struct LateNode {
     /// Why the newest version has failed on the node.
     #[n(1)]
     pub failure: Option<String>,
+    /// For a device: when its turn in the update to the newest version began.
+    #[n(2)]
+    pub turn_ms: Option<u64>,
 }
 
 /// A change to a service's [`LateUpdate`], which the leader decides.
@@ -215,6 +248,9 @@ pub enum LateStep {
     /// The version has failed on this node, for this reason.
     #[n(3)]
     Fail(#[n(0)] NodeId, #[n(1)] String),
+    /// It is the turn of these devices.
+    #[n(4)]
+    Turn(#[n(0)] Vec<NodeId>),
 }
 
 /// The progress of restarting a service whose database a failover has replaced with older data.

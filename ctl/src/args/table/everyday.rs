@@ -50,6 +50,7 @@ pub enum EverydayCommand {
         wait: bool,
     },
     Restart {
+        node: Option<String>,
         timeout: Option<Duration>,
         services: Vec<String>,
         wait: bool,
@@ -124,6 +125,8 @@ pub struct DockerArgs {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PsArgs {
+    /// Whether to count the tasks of a service on many devices, instead of listing them.
+    pub summarizes_devices: bool,
     pub services: Vec<String>,
     pub quiet: bool,
     pub all: bool,
@@ -618,6 +621,7 @@ those files, use `disco stop` instead. You are asked to confirm if a service doe
             let names = w.switch("services");
             let lines = w.value("format") == Some("json");
             Ok(Command::Everyday(EverydayCommand::Ps(PsArgs {
+                summarizes_devices: false,
                 services: w.rest(0),
                 quiet,
                 stale,
@@ -659,7 +663,7 @@ those files, use `disco stop` instead. You are asked to confirm if a service doe
     Spec {
         words: &["restart"],
         operands: &[SERVICES],
-        flags: &[NO_WAIT, TIMEOUT],
+        flags: &[NO_WAIT, TIMEOUT, super::services::NODE],
         summary: "restart services, a few tasks at a time",
         about: "The containers keep their files. If you have edited a file that a service mounts from your project folder, the command
 first sends the new version to the cluster. If it cannot, for example because the service has changed the same file, it warns and
@@ -668,9 +672,12 @@ restarts the service anyway.
 Run `disco up` to deploy the edits that a restart could not send, and all other changes, such as a new image or variable.
 
 Without SERVICE, the command leaves out jobs that run on a schedule, unless they are stopped. To run such a job now, name it as
-SERVICE.",
+SERVICE.
+
+With --node, only the tasks on that node restart, and no files are sent. Otherwise absent devices restart when they return.",
         parse: |w| {
             Ok(Command::Everyday(EverydayCommand::Restart {
+                node: super::services::node(w),
                 timeout: seconds(w, "timeout")?,
                 services: w.rest(0),
                 wait: !w.switch("no-wait"),

@@ -136,7 +136,9 @@ pub enum Command {
         request: Option<DeployRequest>,
         wait: bool,
     },
-    Top,
+    Top {
+        node: Option<String>,
+    },
     TopHistory(TopHistoryArgs),
     Link(LinkCommand),
     List {

@@ -23,6 +23,7 @@ pub struct TopHistoryArgs {
     pub service: Option<String>,
     pub since: Since,
     pub until: Option<Since>,
+    pub node: Option<String>,
 }
 
 /// The flags of `disco cp`.
@@ -31,6 +32,7 @@ pub struct CopyOptions {
     pub archive: bool,
     pub follow_link: bool,
     pub backup: BackupChoice,
+    pub node: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,6 +48,7 @@ pub struct ExecArgs {
     pub env: Vec<String>,
     pub workdir: Option<String>,
     pub detach: bool,
+    pub node: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -126,12 +129,16 @@ pub struct LogsArgs {
     pub no_prefix: bool,
     /// Print only this many lines from the end of each replica's log.
     pub tail: Option<u32>,
+    /// `--tail all`: print the whole logs of devices too.
+    pub is_whole: bool,
+    pub node: Option<String>,
     /// Print the time of each line.
     pub times: bool,
     /// Print the visitors' requests instead of the tasks' output.
     pub requests: bool,
 }
 
+pub(super) const NODE: Flag = valued("node", "NODE", "only on this node, by name or id");
 const NO_TERMINAL: Flag = Flag {
     short: Some('T'),
     ..switch("no-terminal", "give the program pipes, even if `disco` runs in a terminal")
@@ -256,6 +263,7 @@ such a port stays closed, the update stops at its deadline. Run this command if 
             valued("until", "TIME", "only lines before TIME"),
             switch("no-log-prefix", "leave out the task and the node of each line"),
             valued("task", "ID", "only this task: web.3, or 3"),
+            NODE,
             Flag {
                 short: Some('n'),
                 ..valued("tail", "N", "only the newest N lines of each replica")
@@ -276,6 +284,8 @@ output of replaced tasks for up to 30 days.
 To see the HTTP requests to a public service instead, use --requests. Each line then shows a request's method, its path without the
 query, its status, and the time until the response began.
 
+Absent devices are skipped. Without --node, --since or --tail, each device sends only its newest 100 lines.
+
 With -f, the command runs until you interrupt it or the service is removed. Without -f, the exit status is 1 if a part of the logs
 could not be read.",
         parse: logs,
@@ -288,6 +298,7 @@ could not be read.",
             INTERACTIVE,
             TTY,
             NO_TERMINAL,
+            NODE,
             Flag {
                 short: Some('e'),
                 ..valued("env", "NAME=VALUE...", "set a variable; needs /bin/sh in the task")
@@ -318,6 +329,7 @@ ends when Disco is upgraded on its node.",
         flags: &[
             valued("since", "TIME", "show the history since TIME: 12h, 02:50 or '2026-12-22 02:50'"),
             valued("until", "TIME", "end the history before TIME"),
+            NODE,
         ],
         summary: "show how much memory and processor time nodes and tasks use",
         about: "Processor time is given in percent, where 100% is one fully used processor. For public services, the command also shows
@@ -339,6 +351,7 @@ exit status is 1 if a node's history cannot be read.",
             Flag { short: Some('L'), ..switch("follow-link", "copy the target if FROM is a link") },
             AT,
             SNAPSHOT,
+            NODE,
         ],
         summary: "copy a file or a folder to or from a task or a volume, or out of a backup",
         about: "disco cp web:/etc/app.conf .                 # from a service or a task, even a stopped one
@@ -357,6 +370,7 @@ cluster.",
                 archive: w.switch("archive"),
                 follow_link: w.switch("follow-link"),
                 backup: BackupChoice::parse(w)?,
+                node: node(w),
             };
             Ok(Command::Copy { from: w.required(0), to: w.required(1), options })
         },
@@ -496,6 +510,10 @@ fn user(words: &ParsedArguments) -> Result<Option<String>, Failure> {
     Ok(user)
 }
 
+pub(super) fn node(words: &ParsedArguments) -> Option<String> {
+    words.value("node").map(str::to_owned)
+}
+
 fn exec(words: &ParsedArguments) -> Result<Command, Failure> {
     let detach = words.switch("detach");
     if detach && words.rest(1).is_empty() {
@@ -503,6 +521,7 @@ fn exec(words: &ParsedArguments) -> Result<Command, Failure> {
     }
     Ok(Command::Exec(ExecArgs {
         detach,
+        node: node(words),
         task: words.required(0),
         command: words.rest(1),
         terminal: !words.switch("no-terminal"),
@@ -514,10 +533,11 @@ fn exec(words: &ParsedArguments) -> Result<Command, Failure> {
 
 fn top(words: &ParsedArguments) -> Result<Command, Failure> {
     let service = words.operand(0).map(str::to_owned);
+    let node = node(words);
     let until = words.value("until").map(units::since).transpose()?;
     match words.value("since").map(units::since).transpose()? {
-        Some(since) => Ok(Command::TopHistory(TopHistoryArgs { service, since, until })),
-        None if service.is_none() && until.is_none() => Ok(Command::Top),
+        Some(since) => Ok(Command::TopHistory(TopHistoryArgs { service, since, until, node })),
+        None if service.is_none() && until.is_none() => Ok(Command::Top { node }),
         None => Err(Failure::error("SERVICE and --until need --since")
             .hint("add `--since 1h` for the last hour, or run `disco top` for all tasks now")),
     }
@@ -539,6 +559,8 @@ fn logs(words: &ParsedArguments) -> Result<Command, Failure> {
         until: words.value("until").map(units::since).transpose()?,
         no_prefix: words.switch("no-log-prefix"),
         tail: tail.transpose()?,
+        is_whole: words.value("tail") == Some("all"),
+        node: node(words),
         times: words.switch("times") || words.switch("timestamps"),
         requests: words.switch("requests"),
     };
@@ -632,13 +654,16 @@ mod tests {
                     ..web()
                 }),
             ),
-            ("top", Command::Top),
+            ("top", Command::Top { node: None }),
+            ("top --node n1", Command::Top { node: Some("n1".into()) }),
+            ("logs web --node n1", Command::Logs(LogsArgs { node: Some("n1".into()), ..web() })),
             (
                 "top web --since 2s",
                 Command::TopHistory(TopHistoryArgs {
                     service: Some("web".into()),
                     since: Since::Ago(2_000),
                     until: None,
+                    node: None,
                 }),
             ),
             (

@@ -22,6 +22,7 @@ const PLAN_MAX: Duration = Duration::from_secs(130);
 const PROGRAM_UPLOAD_TIMEOUT: Duration = Duration::from_secs(300);
 /// Limit for a request that makes a node query an image registry.
 const REGISTRY_MAX: Duration = Duration::from_secs(30);
+const DEVICES_MAX: Duration = Duration::from_secs(30);
 const NEIGHBOURS_MAX: Duration = Duration::from_secs(10);
 const EVAL_TIMEOUT: Duration = Duration::from_secs(310);
 /// The slowest upload speed to allow for: a write gets one extra second for each this many bytes.
@@ -257,9 +258,23 @@ impl Client {
         .await
     }
 
-    /// How much memory and processor time nodes and tasks use.
+    /// How much memory and processor time the servers and their tasks use.
     pub async fn usage(&mut self) -> Result<v1::UsageReply, CallError> {
-        self.call(|mut grpc| async move { grpc.usage(v1::Done {}).await }).await
+        self.call(|mut grpc| async move { grpc.usage(v1::UsageRequest::default()).await }).await
+    }
+
+    /// Like `usage`, but also asks the devices, which costs their traffic and may take long. `node`
+    /// is the id of the only node to ask, or empty.
+    pub async fn usage_with_devices(&mut self, node: &str) -> Result<v1::UsageReply, CallError> {
+        let mut reply = self
+            .call_with_timeout(DEVICES_MAX, worth_another_try, |mut grpc| {
+                let request = v1::UsageRequest { with_devices: true, node: node.to_owned() };
+                async move { grpc.usage(request_with_timeout(request, DEVICES_MAX)).await }
+            })
+            .await?;
+        // An older release answers for all nodes.
+        reply.nodes.retain(|it| node.is_empty() || it.node == node);
+        Ok(reply)
     }
 
     /// Asks a node to resolve the service's image name in the registry, to find the newest image

@@ -184,7 +184,10 @@ impl Disco for FalseNode {
     ) -> Result<Response<Self::UsageHistoryStream>, Status> {
         Err(Status::unimplemented("not here"))
     }
-    async fn usage(&self, _: Request<v1::Done>) -> Result<Response<v1::UsageReply>, Status> {
+    async fn usage(
+        &self,
+        _: Request<v1::UsageRequest>,
+    ) -> Result<Response<v1::UsageReply>, Status> {
         Err(Status::unimplemented("not here"))
     }
     async fn program(

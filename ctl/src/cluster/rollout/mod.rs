@@ -9,6 +9,7 @@ pub mod scope;
 
 pub use deadline::Deadline;
 pub use first_start::unfinished_imports;
+pub use report::waits_for_absent_device;
 
 use self::report::{LISTED_MAX, Reported, RolloutProgress, show_bar};
 use crate::{
@@ -150,6 +151,10 @@ pub struct Wait<'a> {
     /// Whether to keep waiting if a service gets a newer version, instead of failing. This is for
     /// cases in which the cluster itself restarts services, such as a failover.
     pub follows_new_versions: bool,
+    /// Whether the wait succeeds even if absent devices have kept all changed services from running.
+    pub may_run_nowhere: bool,
+    /// Whether the services only restart, so that the caller reports the devices that it has skipped.
+    pub is_restart: bool,
 }
 
 impl Wait<'_> {
@@ -243,9 +248,13 @@ pub async fn until_settled(
             || rolling_back.iter().any(|service| !service.roll_problem.is_empty()))
     {
         let changed = rolling_back.iter().map(|service| service.name.clone()).collect();
-        rollback_result = follow(client, &Wait { changed, ..Wait::default() }, &mut report)
-            .await
-            .map(|final_status| status = final_status);
+        rollback_result = follow(
+            client,
+            &Wait { changed, may_run_nowhere: true, ..Wait::default() },
+            &mut report,
+        )
+        .await
+        .map(|final_status| status = final_status);
     }
 
     // Add the outcome of the rollback to the error.
@@ -423,6 +432,7 @@ async fn last_lines(client: &mut Client, service: &str, task: &str) -> Option<Ve
         tail: SEARCHED_LINES,
         // These lines end up in the logs of CI.
         masks_secrets: true,
+        devices_max: if task.is_empty() { LISTED_MAX as u32 } else { 0 },
         ..Default::default()
     };
     let mut stream = client.logs(&request).await.ok()?;

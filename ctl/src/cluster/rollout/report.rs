@@ -3,6 +3,7 @@
 use super::{KEEPS_TRYING, Wait, is_worth_a_retry, lacks_data, scope::find};
 use crate::{
     cluster::mirrors,
+    render::devices,
     terminal::{
         compact,
         message::Failure,
@@ -49,6 +50,9 @@ struct Awaited {
     was_active: bool,
     /// The last line about its progress.
     line: String,
+    /// For a service on many devices: how many tenths were updated at that line, and whether the
+    /// update went on.
+    step: Option<(u32, bool)>,
     printed_backup_messages: BTreeSet<String>,
     /// The last reason for the wait that was printed.
     last_reason: String,
@@ -125,7 +129,10 @@ impl Reported {
 
             let failure = match service.condition() {
                 _ if awaited.is_replaced(service) => replaced(service),
-                Condition::Blocked(cause) if may_update_later(service, &cause, status, wait) => {
+                Condition::Blocked(cause)
+                    if may_update_later(service, &cause, status, wait)
+                        || waits_for_absent_device(service, status) =>
+                {
                     awaited.count(&mut progress, service, status);
                     continue;
                 }
@@ -154,13 +161,13 @@ impl Reported {
 
         if !is_any_progressing {
             for service in wait.names().filter_map(|name| find(status, name)) {
-                if service.late_nodes > 0 {
-                    let nodes = counted(service.late_nodes as usize, "absent node");
-                    progress.lines.push(format!("{}: {nodes} will update later", service.name));
+                if !(wait.is_restart && service.devices.is_some()) {
+                    progress.lines.extend(what_is_left(service, status));
                 }
             }
             self.conclude(&mut progress, &failed, wait);
             progress.failure = progress.failure.take().or_else(|| combined(interrupted));
+            progress.failure = progress.failure.take().or_else(|| ran_nowhere(status, wait));
             progress.settled = progress.failure.is_none();
         }
         progress
@@ -216,6 +223,7 @@ impl Awaited {
             version,
             was_active: false,
             line: String::new(),
+            step: None,
             printed_backup_messages: BTreeSet::new(),
             last_reason: String::new(),
             quiet_since: now,
@@ -243,6 +251,15 @@ impl Awaited {
         service: &v1::Service,
         status: &v1::Status,
     ) {
+        // Of many devices, report each tenth.
+        if service.devices.as_ref().is_some_and(|_| service.desired as usize > devices::LISTED_MAX)
+        {
+            let tenth = Progress::of(service, &status.nodes).new * 10 / service.desired;
+            let step = Some((tenth, service.roll() == Roll::Going));
+            if std::mem::replace(&mut self.step, step) == step {
+                return;
+            }
+        }
         if !compact::is_on() || service.stopped {
             self.tell(progress, line(service, status));
         }
@@ -374,6 +391,59 @@ fn may_update_later(
     let mut changed = wait.changed.iter().filter_map(|name| find(status, name));
     cause.reason.owner() == WaitOwner::AbsentNode
         && (works(service) || (is_fleet_absent && changed.any(works)))
+}
+
+/// Whether `service` is blocked only because it, or a service that it needs, is placed on a device
+/// that is absent.
+pub fn waits_for_absent_device(service: &v1::Service, status: &v1::Status) -> bool {
+    let Condition::Blocked(cause) = service.condition() else { return false };
+    cause.reason.owner() == WaitOwner::AbsentNode
+        && find(status, &cause.service).is_some_and(|culprit| culprit.devices.is_some())
+}
+
+/// Returns the lines that say which nodes lack the version of `service` when the wait ends.
+fn what_is_left(service: &v1::Service, status: &v1::Status) -> Vec<String> {
+    let name = &service.name;
+    let mut lines = devices::left_behind(service);
+    if service.devices.is_none() && service.late_nodes > 0 {
+        let nodes = counted(service.late_nodes as usize, "absent node");
+        lines.push(format!("{name}: {nodes} will update later"));
+    }
+    if lines.is_empty() && service.roll() == Roll::Going && waits_for_absent_device(service, status)
+    {
+        lines.push(format!("{name} waits for an absent device, and will update later"));
+    }
+    lines
+}
+
+/// Returns an error if no changed service has run its new version, because all their devices are
+/// absent or lack the label of `update.only`. Nothing is known about that version then.
+fn ran_nowhere(status: &v1::Status, wait: &Wait) -> Option<Failure> {
+    let has_not_run = |service: &&v1::Service| {
+        let has_no_device = |it: &v1::DeviceProgress| it.updated == 0 && it.behind > 0;
+        waits_for_absent_device(service, status) && service.roll() == Roll::Going
+            || service.devices.as_ref().is_some_and(has_no_device)
+    };
+    let changed = || wait.changed.iter().filter_map(|name| find(status, name));
+    let first = changed().find(|service| !service.stopped)?;
+    if wait.may_run_nowhere || !changed().filter(|it| !it.stopped).all(|it| has_not_run(&it)) {
+        return None;
+    }
+    let failure = Failure::negative(format!(
+        "the new version of service `{}` has run nowhere yet",
+        first.name
+    ));
+    Some(match &first.devices {
+        Some(it) if it.excluded > 0 && it.excluded == it.behind => failure
+            .because(format!("none of its devices has the label {}", plain(&it.only)))
+            .hint("correct `update.only`, or give a device that label with `disco node set`"),
+        Some(it) if it.absent < it.behind - it.excluded => failure
+            .because("its devices wait for another service, or the update has failed there")
+            .hint(KEEPS_TRYING),
+        _ => failure
+            .because("its devices are absent")
+            .hint("the version stays deployed, and the first device that returns tries it"),
+    })
 }
 
 /// Whether one of the service's tasks reports the progress of an image download.
@@ -541,9 +611,9 @@ impl Progress {
             u32::try_from(service.tasks.iter().filter(|task| predicate(task)).count())
                 .unwrap_or(u32::MAX)
         };
-        let is_on_lost_node = |task: &v1::Task| {
-            nodes.iter().any(|node| node.id == task.node && node.is(NodeState::Lost))
-        };
+        let lost = nodes.iter().filter(|node| node.is(NodeState::Lost));
+        let lost = BTreeSet::from_iter(lost.map(|node| &node.id));
+        let is_on_lost_node = |task: &v1::Task| lost.contains(&task.node);
         Progress {
             new: count(&|task| task.wanted && task.version == service.version && task.healthy()),
             // A subset of `new`: a task that has exited as intended, like a job, counts as healthy.
@@ -612,6 +682,24 @@ mod tests {
             ..samples::service(name, 1, "done", &[])
         };
         v1::Status { services: services.iter().map(service).collect(), ..samples::status() }
+    }
+
+    #[test]
+    fn absent_devices_fail_a_deploy_only_if_it_has_run_nowhere() {
+        for (updated, absent, excluded, line, cause) in [
+            (2, 3, 0, "web: 3 absent devices will update later", ""),
+            (0, 3, 0, "web: 3 absent devices will update later", "its devices are absent"),
+            (0, 0, 3, "leaves out 3 devices", "none of its devices has the label ring=test"),
+        ] {
+            let mut status = status_of(&[("web", &Condition::Ready)]);
+            let (only, failed) = ("ring=test".into(), Vec::new());
+            status.services[0].devices =
+                Some(v1::DeviceProgress { updated, behind: 3, absent, excluded, only, failed });
+            let seen = Reported::default().look(&status, Instant::now());
+            assert!(seen.lines.concat().contains(line), "{:?}", seen.lines);
+            let error = seen.failure.map(|it| it.in_one_line()).unwrap_or_default();
+            assert!(error.contains(cause) && seen.settled == cause.is_empty(), "{error}");
+        }
     }
 
     #[test]

@@ -57,7 +57,12 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
     if session.out.json {
         session.out.document(&status.nodes.iter().map(json::node).collect())?;
     } else {
-        session.out.data(screen::nodes(&status, now_ms(), session.out.paint))?;
+        session.out.data(screen::nodes(
+            &status,
+            /* lists_devices */ true,
+            now_ms(),
+            session.out.paint,
+        ))?;
     }
     Ok(Exit::Done)
 }
@@ -572,7 +577,7 @@ fn removal_writes(
 
 /// Finds a node by its id, by its name, or by a unique prefix of its id that has at least four
 /// characters, in this order of preference.
-fn find<'a>(nodes: &'a [v1::Node], name_or_id: &str) -> Result<&'a v1::Node, Failure> {
+pub fn find<'a>(nodes: &'a [v1::Node], name_or_id: &str) -> Result<&'a v1::Node, Failure> {
     if let Some(node) = nodes.iter().find(|n| n.id == name_or_id) {
         return Ok(node);
     }

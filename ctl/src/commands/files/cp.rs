@@ -188,7 +188,7 @@ pub async fn export(
     let holder = if backup.is_some() { Holder::Backup(name) } else { Holder::Volume(name) };
     let target = if to == "-" { Operand::Stream } else { Operand::Local(to.into()) };
     let options =
-        CopyOptions { archive: true, follow_link: false, backup: backup.unwrap_or_default() };
+        CopyOptions { archive: true, backup: backup.unwrap_or_default(), ..CopyOptions::default() };
     let source = Operand::Remote(holder, "/".into());
     // With `Shape::Whole`, the target folder also gets the owner and mode of the volume's root.
     copy(session, (source, target), options, Shape::Whole, &what).await
@@ -323,6 +323,10 @@ async fn remote(
     what: &str,
 ) -> Result<Option<Remote>, Failure> {
     let Operand::Remote(holder, path) = operand else { return Ok(None) };
+    let holder = &match &options.node {
+        Some(node) => holder.on(session, node, what).await?,
+        None => holder.clone(),
+    };
     let mut remote = Remote::find(session, (holder, path), &options.backup, action, what).await?;
     remote.files.follow_link = options.follow_link;
     remote.files.keep_owners = options.archive;

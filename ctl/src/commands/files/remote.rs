@@ -4,7 +4,8 @@
 use crate::{
     args::table::BackupChoice,
     commands::{
-        services::service::or_misspelt,
+        cluster::node,
+        services::{on_node, service::or_misspelt},
         session::ClusterSession,
         volumes::{backup, lookup, unlisted},
     },
@@ -25,6 +26,34 @@ pub(super) enum Holder {
     Task(String),
     Volume(String),
     Backup(String),
+}
+
+impl Holder {
+    /// Returns the holder that `--node` selects: the service's task on that node, or the node's own
+    /// volume, like `buffer@shop12`.
+    pub(super) async fn on(
+        &self,
+        session: &mut ClusterSession,
+        name_or_id: &str,
+        what: &str,
+    ) -> Result<Holder, Failure> {
+        let name = match self {
+            Holder::Task(typed) => {
+                let name = session.service_name(typed).await?;
+                // A leading slash keeps the project's prefix from being added again.
+                let task = on_node::task(session, &name, name_or_id).await?;
+                return Ok(Holder::Task(format!("/{task}")));
+            }
+            Holder::Volume(name) | Holder::Backup(name) => name,
+        };
+        let status = session.client.status(false).await.context(what)?;
+        Ok(match self {
+            Holder::Backup(_) => {
+                Holder::Backup(format!("{name}@{}", node::find(&status.nodes, name_or_id)?.name))
+            }
+            _ => Holder::Volume(format!("{name}@{}", on_node::find(&status, name_or_id)?.name)),
+        })
+    }
 }
 
 /// A path in a task, a volume or a backup, with the request that lists, reads or writes it.

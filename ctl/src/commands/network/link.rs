@@ -30,7 +30,7 @@ pub async fn run(mut session: ClusterSession, command: LinkCommand) -> Result<Ex
 }
 
 async fn usage(session: &mut ClusterSession) -> Result<v1::UsageReply, Failure> {
-    session.client.usage().await.context("cannot ask the nodes about their links")
+    session.client.usage_with_devices("").await.context("cannot ask the nodes about their links")
 }
 
 fn links(usage: &v1::UsageReply) -> impl Iterator<Item = (&v1::NodeUsage, &v1::LinkUsage)> {

@@ -6,7 +6,7 @@
 //! Other threads read the input and write the output. If a slow reader blocked the main thread, the
 //! connection would not answer pings, and the node would close it.
 
-use super::{changed_uploads::ChangedUploads, service::or_misspelt};
+use super::{changed_uploads::ChangedUploads, on_node, service::or_misspelt};
 use crate::{
     args::table::ExecArgs,
     cluster::client::CallError,
@@ -45,7 +45,10 @@ const COMPARE_FILES_WITHIN: Duration = Duration::from_secs(2);
 /// Runs `disco exec`: starts a program in a running task, attached to this process or detached. On
 /// a terminal, first warns if the task lacks edits from this folder.
 pub async fn run(mut session: ClusterSession, args: ExecArgs) -> Result<Exit, Failure> {
-    let task = session.service_name(&args.task).await?;
+    let mut task = session.service_name(&args.task).await?;
+    if let Some(node) = &args.node {
+        task = on_node::task(&mut session, &task, node).await?;
+    }
     let error_summary = format!("cannot run a program in task `{task}`");
     let command = wrapped_command(&session.context, &args)?;
 

@@ -5,6 +5,7 @@ pub mod exec;
 pub mod image;
 pub(super) mod list;
 pub(super) mod logs;
+pub mod on_node;
 pub mod run;
 mod run_dependencies;
 pub mod service;

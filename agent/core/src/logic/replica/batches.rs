@@ -38,6 +38,7 @@ fn part_of_batch(state: &State, write: WriteOp) -> Result<Command, Box<Answer>> 
         },
         WriteOp::Command(
             command @ (Command::ServiceRestart(_)
+            | Command::ServiceRestartOn { .. }
             | Command::ServiceImage { .. }
             | Command::ServiceScale { .. }
             | Command::ImageRemove(_)

@@ -470,9 +470,10 @@ fn projects(state: &State) -> Vec<ProjectView> {
 
 /// Returns each service with its tasks, for the status. The leader later adds why replicas cannot
 /// be placed.
-fn services(state: &State) -> Vec<ServiceView> {
+fn services<'a>(state: &'a State) -> Vec<ServiceView> {
     let assessor = Assessor::new(state);
-    let view = |record: &ServiceRecord| ServiceView {
+    let view = |record: &'a ServiceRecord| ServiceView {
+        devices: assessor.device_progress(record),
         condition: assessor.condition(record, &|_, condition| condition),
         record: record.clone(),
         project_version: state.followed_version(&record.name),

@@ -275,6 +275,7 @@ impl State {
             }
             Command::ServiceScale { name, replicas } => self.service_scale(&name, replicas),
             Command::ServiceRestart(name) => self.service_restart(&name),
+            Command::ServiceRestartOn { name, node } => self.service_restart_on(&name, node),
             Command::ServiceRollback(name) => self.service_rollback_on_request(&name),
             Command::ServiceRemove(name) => self.service_remove(&name),
             Command::ServiceDue { service, due_ms, next_ms, node } => {

@@ -28,6 +28,7 @@ pub use cluster::{
     time::ClockSetBack,
 };
 pub use devices::problems::ProblemOwner;
+pub(crate) use devices::fleet::{Device, Fleet, Stage};
 pub use disco_model::base::units::rough_duration;
 pub(super) use events::bounded;
 pub(super) use machines::instances::HOUR_MS;

@@ -35,6 +35,7 @@ const ADMINS_MAY: &[&str] = &[
     "ModulesRollback",
     "ServiceScale",
     "ServiceRestart",
+    "ServiceRestartOn",
     "ServiceRollback",
     "ServiceRemove",
     "ServiceImage",
@@ -92,6 +93,7 @@ const SCRIPTS_MAY: &[&str] = &[
     "ServiceSet",
     "ServiceScale",
     "ServiceRestart",
+    "ServiceRestartOn",
     "ServiceRollback",
     "ServiceRemove",
     "ServiceImage",
@@ -103,6 +105,7 @@ const SCRIPTS_MAY: &[&str] = &[
 ];
 const DEPLOYS_MAY: &[&str] = &[
     "ServiceRestart",
+    "ServiceRestartOn",
     "ServiceRun",
     "Project ServicesStart",
     "Project ServicesRecreate",

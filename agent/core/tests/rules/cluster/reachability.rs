@@ -169,6 +169,7 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         long_running: None,
         failover_restart: None,
         late_update: None,
+        former: None,
         hostname_suffix: None,
         withheld_files: None,
         update_backups: None,

@@ -139,6 +139,7 @@ samples! {
     NodeRoom: [Command::NodeRoom { node: NodeId(1), step: DiskCleanupStep::Freed(1 << 20) }],
     NodeMemoryKills: [Command::NodeMemoryKills { node: NodeId(1), kills: vec![disco_model::cluster::memory::MemoryKill { at_ms: 1_000, task: TaskNumber(1), service: "web".into(), cause: disco_model::cluster::memory::KillCause::Limit, workers: 2, used: 1 << 20 }] }],
     ServiceStopFirst: [Command::ServiceStopFirst { service: "web".into(), version: 1 }],
+    ServiceRestartOn: [Command::ServiceRestartOn { name: "web".into(), node: NodeId(1) }],
     ServiceLateUpdate: [late_step(LateStep::Resume)],
     NodePortInUse: [Command::NodePortInUse { node: NodeId(1), found: disco_model::network::link::PortInUse { port: disco_model::network::link::PublishedPort { public: 8080, target: "web".into(), port: 80, udp: false, at: Some("127.0.0.1".into()) }, only_ipv6: false, holder: "sshd".into() } }],
     NodeOffer: [Command::NodeOffer { node: NodeId(1), offer: offer(None).into() }, Command::NodeOffer { node: NodeId(1), offer: offer(Some(MirrorSupport::Ready)).into() }],
@@ -218,7 +219,7 @@ pub fn values() -> Vec<(&'static str, Command)> {
         values!(DnsProvider: People, Route53, Script, Provider)
             .map(|(name, value)| (name, dns(value))),
     );
-    let steps = values!(LateStep: Postpone(vec![NodeId(1)]), Suspend, Resume, Fail(NodeId(1), "exit code 1".into()));
+    let steps = values!(LateStep: Postpone(vec![NodeId(1)]), Suspend, Resume, Fail(NodeId(1), "exit code 1".into()), Turn(vec![NodeId(1)]));
     all.extend(steps.map(|(name, value)| (name, late_step(value))));
     let stages = values!(ImportStage: Running, Unfinished, Dismissed);
     all.extend(stages.map(|(name, value)| (name, importing(value))));

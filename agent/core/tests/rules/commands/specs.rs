@@ -219,6 +219,7 @@ pub fn spec_of_kind_14() -> ServiceSpec {
     routes.for_each(|route| route.options.is_prefix = Some(true));
     spec.container_options_mut().expect("it has options").ipv6 = Some(true);
     spec.update.written_default_deadline = Some(true);
+    spec.update.only = Some("ring=test".into());
     for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
         if let MountSource::Local(files) = &mut mount.source {
             files.overwrite = Some(OverwriteConsent { id: 1, newest_volume: 2 });

@@ -364,6 +364,10 @@ impl Walker {
                     .collect();
                 *name = self.pick(changed, "none".into());
             }
+            Command::ServiceRestartOn { name, node } => {
+                let tasks = self.state.tasks.values().map(|it| (it.service.clone(), it.node));
+                (*name, *node) = self.pick(tasks.collect(), ("none".into(), NodeId(99)));
+            }
             Command::ServiceMigrate(name) => *name = self.service(),
             Command::Load(disco_model::machines::load::LoadChange::Retire(node)) => {
                 *node = self.node()

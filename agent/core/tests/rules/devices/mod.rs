@@ -11,6 +11,7 @@ mod placement;
 mod reports;
 mod upgrades;
 mod volumes;
+mod updates;
 
 use crate::support::cluster::Cluster;
 use disco_model::{

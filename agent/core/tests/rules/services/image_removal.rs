@@ -72,6 +72,7 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         long_running: None,
         failover_restart: None,
         late_update: None,
+        former: None,
         hostname_suffix: None,
         withheld_files: None,
         update_backups: None,

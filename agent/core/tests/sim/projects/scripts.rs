@@ -164,6 +164,7 @@ fn declaration(text: &str) -> Declaration {
             shares_data: None,
             written_start_first: None,
             written_default_deadline: None,
+            only: None,
             written_rollback: None,
             start_first: order == "1",
             parallel: number(parallel) as u32,

@@ -257,12 +257,15 @@ impl Disco for DiscoService {
         machine::query_any_node(&self.0, request.into_inner()).await.map(Response::new)
     }
 
-    async fn usage(&self, request: Request<v1::Done>) -> Result<Response<v1::UsageReply>, Status> {
+    async fn usage(
+        &self,
+        request: Request<v1::UsageRequest>,
+    ) -> Result<Response<v1::UsageReply>, Status> {
         self.0
             .authorizer
             .admin_manager_or_reader(&request, "see the resource usage of nodes and tasks")?;
         self.0.activity.note(ActivityKind::ClientRequest);
-        usage::everywhere(&self.0).await.map(Response::new)
+        usage::everywhere(&self.0, request.into_inner()).await.map(Response::new)
     }
 
     type UsageHistoryStream = logs::Replies<v1::HistoryReply>;

@@ -12,6 +12,7 @@ use disco_model::{
         ids::NodeId,
         limits::{EVENTS_KEPT, OLDER_EVENTS_KEPT, RUN_TIMES_KEPT},
     },
+    cluster::node::NodeState,
     event::Event,
     projects::{permissions::only_deploys, project::ProjectName},
     query::{Answer, Principal, Query, QueryResult, Request, ServiceView},
@@ -19,7 +20,7 @@ use disco_model::{
 };
 use futures_lite::{StreamExt, stream};
 use proto::{
-    v1,
+    Message as _, v1,
     wire::{
         refusal::{into_status, refuse},
         to_proto,
@@ -27,13 +28,20 @@ use proto::{
     with_timeout,
 };
 use smol::lock::Semaphore;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
 use tonic::{Code, Status};
 
 /// How long a node may take to begin its answer, and to send each block.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
 /// How many nodes are read at the same time. Each needs a connection of its own.
 const NODES_AT_ONCE: usize = 8;
+/// How long one device may take in all, and how much it may send.
+const DEVICE_MAX: Duration = Duration::from_secs(120);
+const DEVICE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Streams this node's per-minute history of services. Each stream takes one of the permits that
 /// also limit the followers of logs.
@@ -98,9 +106,25 @@ pub(crate) async fn everywhere(
 
     let (sender, replies) = async_channel::bounded(1);
     let permits = Arc::new(Semaphore::new(NODES_AT_ONCE));
+    let wanted =
+        |it: &&ServiceView| request.service.is_empty() || request.service == it.record.name;
+    let tasks = status.services.iter().filter(wanted).flat_map(|service| &service.tasks);
+    let with_tasks = BTreeSet::from_iter(tasks.map(|task| task.node));
     for node in status.nodes {
+        let is_asked = match request.node.as_str() {
+            "" if node.is_device() => {
+                request.with_devices
+                    && node.state != NodeState::Lost
+                    && with_tasks.contains(&node.id)
+            }
+            id => id.is_empty() || id == node.id.to_string(),
+        };
+        if !is_asked {
+            continue;
+        }
         let source = NodeSource {
             api: api.clone(),
+            is_device: node.is_device(),
             id: node.id,
             address: node.address,
             name: node.name,
@@ -211,6 +235,7 @@ fn complete_since_ms(events: &[Event]) -> u64 {
 /// One node whose history is sent to a reader.
 struct NodeSource {
     api: Arc<Api>,
+    is_device: bool,
     id: NodeId,
     address: String,
     name: String,
@@ -228,11 +253,16 @@ impl NodeSource {
         let timeout_error = || refuse("unavailable", "it does not answer");
         let mut blocks =
             with_timeout(ANSWERS_WITHIN, self.open(request)).await.ok_or_else(timeout_error)??;
+        let (started, mut bytes) = (Instant::now(), 0);
         while !self.out.is_closed() {
+            if self.is_device && (started.elapsed() > DEVICE_MAX || bytes > DEVICE_BYTES_MAX) {
+                return Err(refuse("limit", "it sends too much, or too slowly"));
+            }
             let next = with_timeout(ANSWERS_WITHIN, blocks.try_next())
                 .await
                 .ok_or_else(timeout_error)??;
             let Some(mut block) = next else { break };
+            bytes += block.encoded_len();
             if let Some(project) = &self.project {
                 block.services.retain(|it| project.owns(&it.service));
             }

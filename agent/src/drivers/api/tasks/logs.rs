@@ -5,12 +5,16 @@
 //!
 //! Lines from several nodes are merged by time. When following, the merge does not wait long for a
 //! *silent* node, one that has sent nothing for a moment, so that it does not block the others.
+//! Without following, many devices are read in groups, and each group is merged by itself.
 
-use super::{history_store::ingress_log_number, requests, usage};
+use super::{device_logs::DeviceReader, history_store::ingress_log_number, requests, usage};
 use crate::drivers::api::Api;
 use async_channel::{Receiver, Sender, TryRecvError};
 use disco_model::{
-    base::ids::NodeId,
+    base::{
+        ids::NodeId,
+        limits::{DEVICES_ASKED_AT_ONCE, DEVICES_FOLLOWED_MAX},
+    },
     network::ingress::INGRESS_LABEL,
     projects::{hook::is_script_log, project::ProjectName, secret::SecretMask},
     query::{Answer, Principal, Request},
@@ -25,6 +29,7 @@ use proto::{
     v1,
     wire::{from_proto, refusal::refuse},
 };
+use smol::lock::Semaphore;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     pin::Pin,
@@ -242,6 +247,9 @@ pub(crate) async fn merged(
         request,
         // The nodes that are being read, which `open` fills in.
         known: BTreeMap::new(),
+        waiting_devices: VecDeque::new(),
+        device_calls: Arc::new(Semaphore::new(DEVICES_ASKED_AT_ONCE)),
+        device_count: 0,
         sources,
         nodes_listed_at: Instant::now(),
     };
@@ -294,10 +302,12 @@ pub(crate) fn while_allowed<T: 'static>(
     }))
 }
 
-struct LogNode {
-    id: NodeId,
-    address: String,
+pub(super) struct LogNode {
+    pub id: NodeId,
+    pub address: String,
     name: String,
+    /// For a device that the request does not name: the requested services that have a task there.
+    device_services: Option<Vec<String>>,
     /// Whether the node has no task of the service now, and so can have only logs of earlier tasks.
     is_idle: bool,
 }
@@ -323,9 +333,22 @@ async fn nodes_of(
     let wants_http_requests = request.requests;
     let has_ingress_label = |node: &v1::Node| node.labels.contains_key(INGRESS_LABEL);
     let any_has_ingress_label = status.nodes.iter().any(has_ingress_label);
+    let mut on_devices = services_by_node(&declared, request);
     let mut nodes = Vec::new();
     for node in status.nodes {
-        let is_source = if wants_http_requests {
+        let mut device_services = None;
+        let is_source = if !request.node.is_empty() {
+            if node.id != request.node {
+                continue;
+            }
+            true
+        } else if node.is_device() {
+            device_services = on_devices.remove(node.id.as_str());
+            if device_services.is_none() || node.state == "lost" || wants_http_requests {
+                continue;
+            }
+            true
+        } else if wants_http_requests {
             // Requests arrive at the nodes with this label, or at all nodes if none has it.
             has_ingress_label(&node) || !any_has_ingress_label
         } else {
@@ -333,10 +356,34 @@ async fn nodes_of(
         };
         if is_source || (includes_idle_nodes && node.state != "lost") {
             let id = from_proto::node_id(&node.id)?;
-            nodes.push(LogNode { id, address: node.address, name: node.name, is_idle: !is_source });
+            let v1::Node { address, name, .. } = node;
+            nodes.push(LogNode { id, address, name, device_services, is_idle: !is_source });
         }
     }
     Ok(nodes)
+}
+
+/// Returns, by the id of a node, the names of those `services` that have a task there. If `request`
+/// names a task that the cluster lists, only that task counts.
+fn services_by_node<'a>(
+    services: &[&'a v1::Service],
+    request: &v1::LogsRequest,
+) -> BTreeMap<&'a str, Vec<String>> {
+    let mut by_node: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for service in services {
+        let is_named = |task: &v1::Task| {
+            task.id == request.task
+                || task.id.rsplit_once('.').is_some_and(|(_, number)| number == request.task)
+        };
+        let has_named_task = service.tasks.iter().any(is_named);
+        for task in service.tasks.iter().filter(|task| !has_named_task || is_named(task)) {
+            let names = by_node.entry(&task.node).or_default();
+            if names.last() != Some(&service.name) {
+                names.push(service.name.clone());
+            }
+        }
+    }
+    by_node
 }
 
 /// Returns whether `node` may have the output that `request` asks for. `services` has the current
@@ -370,8 +417,14 @@ struct Merge {
     api: Arc<Api>,
     principal: Principal,
     request: v1::LogsRequest,
-    /// For each node that is read, a channel that closes when the node is no longer idle.
+    /// For each node that is read, a channel that closes when the node is no longer idle. That of
+    /// a device gets a message instead whenever the device is listed as present.
     known: BTreeMap<NodeId, Sender<()>>,
+    /// The devices to read once the open streams have ended.
+    waiting_devices: VecDeque<LogNode>,
+    device_calls: Arc<Semaphore>,
+    /// The number of devices that have been asked, or are waiting.
+    device_count: usize,
     sources: Sources,
     nodes_listed_at: Instant,
 }
@@ -381,6 +434,10 @@ impl Merge {
     /// of each node that was idle (had no task of the service) and now has a task.
     fn open(&mut self, nodes: Vec<LogNode>) {
         for node in nodes {
+            if node.device_services.is_some() {
+                self.add_device(node);
+                continue;
+            }
             let is_idle = node.is_idle;
             // Each node gets a background reader, and a channel that never carries a message.
             // Closing that channel tells the reader that its node is no longer idle.
@@ -404,12 +461,63 @@ impl Merge {
         }
     }
 
+    /// Starts reading a device, or lets it wait for its group, unless enough devices are read.
+    fn add_device(&mut self, node: LogNode) {
+        if let Some(is_listed) = self.known.get(&node.id) {
+            // If this fails, the reader has yet to take the last message.
+            let _ = is_listed.try_send(());
+            return;
+        }
+        let is_enough = (1..=self.device_count).contains(&(self.request.devices_max as usize))
+            || (self.request.follow && self.device_count >= DEVICES_FOLLOWED_MAX);
+        if is_enough {
+            return;
+        }
+        self.device_count += 1;
+        if self.request.follow || self.device_count <= DEVICES_ASKED_AT_ONCE {
+            self.open_device(node);
+        } else {
+            self.waiting_devices.push_back(node);
+        }
+    }
+
+    fn open_device(&mut self, mut node: LogNode) {
+        // The device learns only of its own services.
+        let mut services = node.device_services.take().unwrap_or_default().into_iter();
+        let mut request = v1::LogsRequest {
+            service: services.next().unwrap_or_default(),
+            more_services: services.collect(),
+            ..self.request.clone()
+        };
+        match std::mem::take(&mut request.node_since_ms).get(&node.id.to_string()) {
+            Some(since_ms) => request.since_ms = *since_ms,
+            None => {
+                request.read_to.clear();
+                request.tail = request.tail.max(request.device_tail);
+            }
+        }
+
+        let (listed_signal, is_listed) = async_channel::bounded(1);
+        let (out, lines) = async_channel::bounded(QUEUED_LINES_MAX);
+        self.known.insert(node.id, listed_signal);
+        let (api, calls) = (self.api.clone(), self.device_calls.clone());
+        let carrier = DeviceReader { api, node, request, calls, out }.run(is_listed);
+        self.sources.add(lines, Some(self.api.peers.spawner().0.spawn(carrier)));
+    }
+
     /// Returns the next line of the merged logs. When following, regularly checks for nodes that
     /// have gained a task, and ends only once the service is removed and all its tasks have
     /// stopped.
     async fn next(&mut self) -> Option<v1::LogLine> {
-        if !self.request.follow {
-            return self.sources.next(false).await;
+        while !self.request.follow {
+            let line = self.sources.next(false).await;
+            if line.is_some() || self.waiting_devices.is_empty() {
+                return line;
+            }
+            for _ in 0..DEVICES_ASKED_AT_ONCE {
+                let Some(node) = self.waiting_devices.pop_front() else { break };
+                self.open_device(node);
+            }
         }
         loop {
             let line = async { self.sources.next(true).await };
@@ -439,7 +547,7 @@ impl Merge {
 /// Whether a task of a removed service is still stopping, and so may write more log lines. The
 /// cluster's status does not list such tasks, so this looks in the nodes' usage reports.
 async fn still_runs(api: &Arc<Api>, request: &v1::LogsRequest) -> bool {
-    let nodes = usage::everywhere(api).await.unwrap_or_default().nodes;
+    let nodes = usage::everywhere(api, v1::UsageRequest::default()).await.unwrap_or_default().nodes;
     let services = BTreeSet::from_iter(services_of(request).into_iter().map(String::as_str));
     let mut tasks = nodes.iter().flat_map(|node| &node.tasks);
     tasks.any(|task| services.contains(service_of_task(&task.task)))
@@ -587,17 +695,21 @@ async fn forward_node_lines(
     };
     let Err(status) = copy_lines(&api, &node, request, &out, is_new).await else { return };
 
+    // If this fails, the reader has closed its stream, and there is nothing more to do.
+    let _ = out.send(failure_line(&node, &status)).await;
+}
+
+/// Returns the line that tells the client why the logs of `node` cannot be read.
+pub(super) fn failure_line(node: &LogNode, status: &Status) -> v1::LogLine {
     let LogNode { id, address, name, .. } = node;
     let text =
         format!("disco: cannot read more logs from node {name} at {address}: {}", status.message());
-    let failure = v1::LogLine {
+    v1::LogLine {
         at_ms: wall_ms(),
         node: id.to_string(),
         text: text.into_bytes(),
         ..Default::default()
-    };
-    // If this fails, the reader has closed its stream, and there is nothing more to do.
-    let _ = out.send(failure).await;
+    }
 }
 
 /// Requests log lines from `node`, and sends those that pass `filter` to `out`, until either side

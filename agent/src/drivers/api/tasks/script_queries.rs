@@ -25,9 +25,11 @@ const LINES_MAX: u64 = 1_000;
 const TEXT_BYTES_MAX: usize = 256 * 1024;
 
 pub(crate) async fn usage(api: &Arc<Api>, project: &ProjectName) -> Result<Value, String> {
-    wire::usage::of_project(project, async || usage::everywhere(api).await)
-        .await
-        .map_err(|status| status.message().into())
+    wire::usage::of_project(project, async || {
+        usage::everywhere(api, v1::UsageRequest::default()).await
+    })
+    .await
+    .map_err(|status| status.message().into())
 }
 
 /// Implements `service.logs()` for scripts: returns the newest log lines of all of a service's

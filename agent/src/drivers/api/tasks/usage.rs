@@ -3,45 +3,70 @@
 
 use crate::drivers::api::Api;
 use disco_model::{
-    base::ids::NodeId,
-    cluster::node::NodeState,
+    base::{ids::NodeId, limits::DEVICES_ASKED_AT_ONCE},
+    cluster::node::{NodeRecord, NodeState},
     network::ingress::{VisitorLimit, VisitorLoad},
     services::runner::TaskUsage,
 };
 use disco_net::{ingress, links::LinkStatistics};
 use disco_os::{free_space, helpers, machine, wall_clock};
-use proto::{v1, wire::refusal::refuse};
-use std::{path::Path, sync::Arc, time::Duration};
+use proto::{Message as _, v1, wire::refusal::refuse};
+use smol::lock::Semaphore;
+use std::{
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 use tonic::Status;
 
 /// If a node takes longer than this to answer, the reply contains no usage data for it.
 const NODE_MAX: Duration = Duration::from_secs(3);
+/// All devices together get this long. Those that have not been asked by then count as absent.
+const DEVICES_MAX: Duration = Duration::from_secs(20);
+/// A device's larger answer is ignored, so that it cannot make the whole reply too large.
+const DEVICE_BYTES_MAX: usize = 64 * 1024;
 
-/// Returns the resource usage of every node and its tasks, asking all nodes at once. A node that
-/// does not answer in time has an entry without figures.
+/// Returns the resource usage of the nodes that `request` selects, and of their tasks. A node that
+/// does not answer in time has an entry without figures, and so has an absent device.
 ///
 /// # Errors
 /// This node cannot read its own copy of the cluster's status, for example because it is busy or
 /// stopping.
-pub(crate) async fn everywhere(api: &Arc<Api>) -> Result<v1::UsageReply, Status> {
-    let status = api.own_status().await?;
-    let queries: Vec<_> = status
-        .nodes
-        .into_iter()
-        .map(|node| {
-            let api = api.clone();
-            api.clone().peers.spawner().0.spawn(async move {
-                let usage = match in_time(&api, node.id, &node.address).await {
-                    Some(answer) => answer.unwrap_or_default(),
-                    None => v1::NodeUsage {
-                        timed_out: node.state != NodeState::Lost,
-                        ..Default::default()
-                    },
-                };
-                v1::NodeUsage { node: node.id.to_string(), name: node.name, ..usage }
-            })
+pub(crate) async fn everywhere(
+    api: &Arc<Api>,
+    request: v1::UsageRequest,
+) -> Result<v1::UsageReply, Status> {
+    let mut asked = api.own_status().await?.nodes;
+    asked.retain(|node| match request.node.as_str() {
+        "" => request.with_devices || !node.is_device(),
+        id => id == node.id.to_string(),
+    });
+    let device_calls = Arc::new(Semaphore::new(DEVICES_ASKED_AT_ONCE));
+    let started = Instant::now();
+    let query = |node: NodeRecord| {
+        let (api, device_calls) = (api.clone(), device_calls.clone());
+        api.clone().peers.spawner().0.spawn(async move {
+            let is_device = node.is_device();
+            let is_lost = node.state == NodeState::Lost;
+            // Box the large future of a call, so that the waiting queries take little memory.
+            let ask = || Box::pin(in_time(&api, node.id, &node.address));
+            let usage = if !is_device {
+                match ask().await {
+                    Some(answer) => answer.ok(),
+                    None => Some(v1::NodeUsage { timed_out: !is_lost, ..Default::default() }),
+                }
+            } else if is_lost {
+                None
+            } else {
+                let _permit = device_calls.acquire().await;
+                let answer = if started.elapsed() < DEVICES_MAX { ask().await } else { None };
+                answer.and_then(Result::ok).filter(|it| it.encoded_len() <= DEVICE_BYTES_MAX)
+            };
+            let usage = usage.unwrap_or_default();
+            v1::NodeUsage { node: node.id.to_string(), name: node.name, is_device, ..usage }
         })
-        .collect();
+    };
+    let queries: Vec<_> = asked.into_iter().map(query).collect();
     let mut nodes = Vec::new();
     for node in queries {
         nodes.push(node.await);

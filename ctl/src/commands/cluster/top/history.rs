@@ -9,7 +9,10 @@ use super::{
 use crate::{
     args::table::TopHistoryArgs,
     cluster::client::{CallError, Client},
-    commands::{services::service, session::ClusterSession},
+    commands::{
+        services::{on_node, service},
+        session::ClusterSession,
+    },
     terminal::{
         local_time,
         message::{Exit, Failure, FailureContext as _},
@@ -153,13 +156,31 @@ pub async fn run(mut session: ClusterSession, args: TopHistoryArgs) -> Result<Ex
         None => String::new(),
     };
 
-    let request = v1::HistoryRequest { since_ms, until_ms, service: name.clone() };
+    let status = session.client.status(true).await.context(CANNOT)?;
+    let node = args.node.as_deref().map(|typed| on_node::find(&status, typed)).transpose()?;
+    if node.is_none() {
+        let services = status.services.iter().filter(|it| name.is_empty() || it.name == name);
+        let nodes = on_node::nodes_of(services);
+        if !name.is_empty() {
+            on_node::check_any_present(&status, &nodes, CANNOT)?;
+        }
+        if let count @ 1.. = on_node::count_absent(&status, &nodes) {
+            session.out.say(on_node::skipped(count));
+        }
+    }
+
+    let request = v1::HistoryRequest {
+        since_ms,
+        until_ms,
+        service: name.clone(),
+        with_devices: true,
+        node: node.map(|node| node.id.clone()).unwrap_or_default(),
+    };
     let history = History::read(&mut session.client, request).await?;
     let History { timeline, marks, .. } = &history;
     let is_empty = timeline.services().is_empty();
     // A removed service keeps its history, so a name is wrong only if there is none.
     if is_empty && !name.is_empty() {
-        let status = session.client.status(true).await.context(CANNOT)?;
         service::find(&status.services, &name)?;
     }
 
@@ -179,7 +200,10 @@ pub async fn run(mut session: ClusterSession, args: TopHistoryArgs) -> Result<Ex
             session.out.data(note + "\n")?;
         }
     }
-    Ok(if timeline.nodes.iter().any(|node| node.error.is_some()) { Exit::No } else { Exit::Done })
+    // A device that does not answer has probably just been switched off.
+    let is_needed = |id: &str| node.is_some() || status.servers().any(|server| server.id == id);
+    let is_missing = |it: &NodeHistory| it.error.is_some() && is_needed(&it.id);
+    Ok(if timeline.nodes.iter().any(is_missing) { Exit::No } else { Exit::Done })
 }
 
 /// Formats the history as one line of JSON. It serializes structs directly, because a

@@ -8,7 +8,7 @@ pub(super) mod metrics;
 pub(super) mod timeline;
 
 use crate::{
-    commands::session::ClusterSession,
+    commands::{services::on_node, session::ClusterSession},
     terminal::{
         live::{
             ShrinkableBlock::{self, First},
@@ -34,16 +34,24 @@ const EVERY: Duration = Duration::from_secs(2);
 const TABLES_BY_IMPORTANCE: [ShrinkableBlock; 3] = [First(0), First(2), First(1)];
 
 /// Runs `disco top`. On a terminal, refreshes the figures until interrupted. Otherwise prints them
-/// once, and exits with `Exit::No` if a node did not answer. CPU use and request rates are
+/// once, and exits with `Exit::No` if a server or the named `node` did not answer.
+/// CPU use and request rates are
 /// differences between two samples, so the first output takes two seconds.
-pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
+pub async fn run(mut session: ClusterSession, node: Option<String>) -> Result<Exit, Failure> {
     let error_title = "cannot measure what nodes and tasks use";
     let is_interactive = std::io::stdout().is_terminal() && !session.out.json;
-    let first = session.client.usage().await.context(error_title)?;
+    let node = match &node {
+        Some(typed) => {
+            let status = session.client.status(true).await.context(error_title)?;
+            on_node::find(&status, typed)?.id.clone()
+        }
+        None => String::new(),
+    };
+    let first = session.client.usage_with_devices(&node).await.context(error_title)?;
     let mut previous = UsageSample::of(&first);
     loop {
         async_io::Timer::after(EVERY).await;
-        let reply = session.client.usage().await.context(error_title)?;
+        let reply = session.client.usage_with_devices(&node).await.context(error_title)?;
         let current = UsageSample::of(&reply);
         if session.out.json {
             session.out.document(&to_json(&reply, &current, &previous))?;
@@ -56,11 +64,8 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
             })?;
         }
         if !is_interactive {
-            return Ok(if reply.nodes.iter().all(|node| node.answered) {
-                Exit::Done
-            } else {
-                Exit::No
-            });
+            let is_fine = |it: &v1::NodeUsage| it.answered || (it.is_device && node.is_empty());
+            return Ok(if reply.nodes.iter().all(is_fine) { Exit::Done } else { Exit::No });
         }
         previous = current;
     }
@@ -80,6 +85,7 @@ fn screen(
 
     let mut nodes = Table::new(&["NODE", "CPU", "OF", "MEMORY", "OF"]);
     let mut tasks = Vec::new();
+    let mut absent_devices = 0;
     for node in &reply.nodes {
         if node.answered {
             let cells = [
@@ -90,6 +96,8 @@ fn screen(
                 &size(node.memory),
             ];
             nodes.row(&cells.map(String::as_str));
+        } else if node.is_device {
+            absent_devices += 1;
         } else {
             let reason = if node.timed_out { "measuring timed out" } else { "does not answer" };
             nodes.row(&[&node.name, reason, "", "", ""]);
@@ -118,7 +126,11 @@ fn screen(
     }
     let services =
         if traffic.is_empty() { String::new() } else { format!("\n{}", render(services)) };
-    [render(nodes), format!("\n{}", render(task_table)), services]
+    let skipped = match absent_devices {
+        0 => String::new(),
+        count => format!("{}\n", paint.dim(&on_node::skipped(count))),
+    };
+    [render(nodes) + &skipped, format!("\n{}", render(task_table)), services]
 }
 
 #[cfg(test)]

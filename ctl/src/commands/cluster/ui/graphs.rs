@@ -28,7 +28,13 @@ pub async fn of_service(mut client: Client, query: &str) -> Answer {
         return text(StatusCode::BAD_REQUEST, "the query needs `service` and `minutes`\n");
     };
     let since_ms = now_ms().saturating_sub(u64::from(minutes) * MINUTE_MS);
-    let request = v1::HistoryRequest { since_ms, until_ms: 0, service: service.into() };
+    let request = v1::HistoryRequest {
+        since_ms,
+        service: service.into(),
+        // The charts of the whole cluster show only its servers.
+        with_devices: !service.is_empty(),
+        ..Default::default()
+    };
     match History::read(&mut client, request).await {
         Ok(history) => {
             answer(StatusCode::OK, "application/json", to_json(&history, service).to_string())

@@ -261,6 +261,7 @@ impl LogSelection {
             // The service that deploys a preview has a task only during a deploy.
             earlier: true,
             reports_dropped: commit.is_none(),
+            devices_max: crate::render::devices::LISTED_MAX as u32,
             ..Default::default()
         };
         let filter = TextSearch::new(&filter);

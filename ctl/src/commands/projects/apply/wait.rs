@@ -334,7 +334,9 @@ impl Sent {
             wait.must_run = wait.names().filter(was_active).cloned().collect();
         }
         // With `retries`, an unchanged service that has failed gets one more attempt.
-        Wait { retries: options.retries, ..wait }
+        // A commit that fails is rolled back, and absent devices are no reason for that.
+        let may_run_nowhere = self.planner().intent.caller == Caller::Commit;
+        Wait { retries: options.retries, may_run_nowhere, ..wait }
     }
 
     /// Returns the full names of the services that must be running afterwards, even if the new
@@ -405,7 +407,8 @@ fn warn_of_the_rest(out: Out, project: &ProjectName, status: &v1::Status) {
         out.say(shown(&format!("warning: {problem}")));
     }
     let troubled = scope::declared(status, project)
-        .filter(|service| service.condition().blocking_cause().is_some());
+        .filter(|service| service.condition().blocking_cause().is_some())
+        .filter(|service| !rollout::waits_for_absent_device(service, status));
     let names: Vec<&str> = troubled.map(|service| service.name.as_str()).collect();
     if !names.is_empty() {
         let names = shown(&names.join(", "));

@@ -205,7 +205,11 @@ pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Resul
         EverydayCommand::Start { services, wait } => {
             start_stop::start(session, &services, wait).await
         }
-        EverydayCommand::Restart { services, timeout, wait } => {
+        EverydayCommand::Restart { services, timeout, wait, node: Some(node) } => {
+            crate::commands::services::on_node::restart(session, &services, &node, timeout, wait)
+                .await
+        }
+        EverydayCommand::Restart { services, timeout, wait, node: None } => {
             // `sends_edits` first uploads the mounted files that were edited in this folder.
             let options = start_stop::RestartOptions { timeout, wait, sends_edits: true };
             start_stop::restart(session, &services, options).await

@@ -4,7 +4,7 @@ use crate::commands::projects::selection;
 use crate::{
     args::table::PsArgs,
     commands::{cluster::status::public, session::ClusterSession},
-    render::{json, services::task_list},
+    render::{devices, json, services::task_list},
     terminal::{
         message::{Exit, Failure, FailureContext as _},
         text::plain,
@@ -90,9 +90,14 @@ pub async fn show(
             .await
             .only(&selection::names(&status))
             .screen(None, out.paint);
-        out.data(
-            task_list(&status.services, &status.nodes, &session.project()?, out.paint) + &addresses,
-        )?;
+        let mut text = String::new();
+        if args.summarizes_devices {
+            text = devices::summarize_tasks(&mut status.services);
+        }
+        if text.is_empty() || !status.services.is_empty() {
+            text.insert_str(0, &task_list(&status.services, &status.nodes, &project, out.paint));
+        }
+        out.data(text + &addresses)?;
     }
     Ok(Exit::Done)
 }

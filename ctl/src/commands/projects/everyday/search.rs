@@ -135,7 +135,7 @@ fn is_for_cluster(command: &Command) -> bool {
         command,
         Status { .. }
             | List { .. }
-            | Top
+            | Top { .. }
             | TopHistory(_)
             | Events { .. }
             | Project(ProjectCommand::Ls { .. })

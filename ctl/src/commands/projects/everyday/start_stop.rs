@@ -18,7 +18,7 @@ use crate::{
         neighbours,
         rollout::{self, Wait, scope},
     },
-    commands::session::ClusterSession,
+    commands::{services::on_node, session::ClusterSession},
     terminal::{
         message::{Exit, Failure, FailureContext as _},
         progress::Progress,
@@ -148,6 +148,13 @@ pub async fn restart(
         .await?;
     let error_context = format!("cannot restart service `{}`", names.join("`, `"));
 
+    let nodes = on_node::nodes_of(selected.services.iter());
+    on_node::check_any_present(&selected, &nodes, &error_context)?;
+    let skipped = match on_node::count_absent(&selected, &nodes) {
+        0 => String::new(),
+        count => format!("; {}, to be restarted on return", on_node::skipped(count)),
+    };
+
     // Deploying the edits already restarts the services that mount them. `send_edits` removes those
     // from `selected`, so that they do not restart twice. `names` still lists all services.
     let mut sent = None;
@@ -185,7 +192,7 @@ pub async fn restart(
         restart_report::print(&mut session, &before, &names, edited).await?;
     }
     unsent_secrets.check()?;
-    session.changed(&reply, summary("restart", wait, &names))
+    session.changed(&reply, summary("restart", wait, &names) + &skipped)
 }
 
 /// Returns the cluster's status with only the services to restart: those in `service_args`, or
@@ -317,6 +324,7 @@ async fn until_running(
         changed: restarted,
         unchanged: others,
         retries: !is_only_restart,
+        is_restart: is_only_restart,
         version,
         ..Wait::default()
     };

@@ -172,9 +172,10 @@ async fn after_start(
         super::autostart::suggest(&session.context, out);
     }
     if prints_summary && !out.json {
+        let listing = PsArgs { summarizes_devices: true, ..PsArgs::default() };
         match unchanged_status {
-            Some(status) => ps::show(session, &PsArgs::default(), status).await?,
-            None => ps::run(session, &PsArgs::default()).await?,
+            Some(status) => ps::show(session, &listing, status).await?,
+            None => ps::run(session, &listing).await?,
         };
     }
 

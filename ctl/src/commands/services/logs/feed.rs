@@ -171,6 +171,8 @@ impl LogFeed {
                 send(out, LogEvent::Line(line)).await;
             }
         }
+        // A device without lines so far must not send its whole log to the follower.
+        self.request.device_tail = self.request.tail;
         self.request.tail = 0;
         self.positions.skip_older_lines(now_ms());
         send(out, LogEvent::CaughtUp).await;
@@ -235,6 +237,10 @@ impl LogFeed {
                 None => continue,
             };
 
+            // An older release sends the lines of all nodes.
+            if !request.node.is_empty() && line.node != request.node {
+                continue;
+            }
             if line.request.as_ref().is_some_and(|it| it.older_dropped) {
                 send(out, LogEvent::OlderDropped(line)).await;
             } else if line.task.is_empty() {

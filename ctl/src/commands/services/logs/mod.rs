@@ -6,18 +6,22 @@ mod positions;
 mod printer;
 mod tail;
 
-use super::service;
+use super::{on_node, service};
 use crate::{
     args::table::LogsArgs,
     commands::session::ClusterSession,
+    render::services::name_of,
     terminal::{
         message::{Exit, Failure, FailureContext as _},
         names,
-        out::now_ms,
+        out::{Out, now_ms},
     },
 };
 use disco_model::{
-    base::{duration::DAY_MS, limits::TASK_LOGS_KEPT_MS},
+    base::{
+        duration::DAY_MS,
+        limits::{DEVICES_FOLLOWED_MAX, TASK_LOGS_KEPT_MS},
+    },
     projects::{
         deploy::{SERVICE_PREFIX, service_of},
         hook::is_script_log,
@@ -31,6 +35,8 @@ use proto::{states::NodeState, v1};
 use std::collections::BTreeSet;
 
 const CANNOT: &str = "cannot show the logs";
+/// How many lines each device sends unless the user selects them. Its line may be slow or metered.
+const DEVICE_LINES: u32 = 100;
 
 /// Converts the arguments of `disco logs` into a request for a service of `project`.
 fn logs_request(project: &ProjectName, args: &LogsArgs, now_ms: u64) -> v1::LogsRequest {
@@ -132,9 +138,19 @@ async fn print(
     }
     let services =
         BTreeSet::from_iter(request.more_services.iter().chain([&request.service]).cloned());
+    let named_node = args.node.as_deref().map(|typed| on_node::find(status, typed)).transpose()?;
+    let mut devices = BTreeSet::new();
+    match named_node {
+        Some(node) => request.node.clone_from(&node.id),
+        None if request.requests => {}
+        None => devices = select_devices(out, args, &mut request, status, &services)?,
+    }
+
     // These nodes have no task of the services now, but may have the logs of earlier tasks.
-    let has_tasks_only =
-        error_if_empty.is_none() && !request.requests && !is_script_log(&request.service);
+    let has_tasks_only = error_if_empty.is_none()
+        && !request.requests
+        && !is_script_log(&request.service)
+        && named_node.is_none();
     let idle_nodes = if has_tasks_only { idle_nodes(status, &services) } else { BTreeSet::new() };
     if let Some(warning) = unasked_warning(&status.nodes, &idle_nodes)
         && args.tail != Some(0)
@@ -177,8 +193,60 @@ async fn print(
 
     // A node without a task of the services rarely has any lines, so its silence does not make the
     // output incomplete, unless there is no output at all.
-    let is_complete = missing.is_empty() || (missing.is_subset(&idle_nodes) && !is_empty);
+    // Neither does a device that has just been switched off, as long as another node answers.
+    let has_answer = !is_empty || !devices.is_subset(&missing);
+    let is_complete = missing
+        .iter()
+        .all(|id| (idle_nodes.contains(id) && !is_empty) || (devices.contains(id) && has_answer));
     Ok(if is_complete && !printer.has_gap { Exit::Done } else { Exit::No })
+}
+
+/// Limits the lines that `request` takes from each device, and tells the user which lines are left
+/// out. Returns the ids of the devices that will be asked.
+///
+/// # Errors
+/// The `services` run only on absent devices, and the command does not wait for their return.
+fn select_devices(
+    out: Out,
+    args: &LogsArgs,
+    request: &mut v1::LogsRequest,
+    status: &v1::Status,
+    services: &BTreeSet<String>,
+) -> Result<BTreeSet<String>, Failure> {
+    let selected = || status.services.iter().filter(|it| services.contains(&it.name));
+    let is_named = |task: &&v1::Task| {
+        task.id == request.task || task.id.rsplit('.').next() == Some(request.task.as_str())
+    };
+    let nodes = match selected().flat_map(|service| &service.tasks).find(is_named) {
+        Some(task) => BTreeSet::from([task.node.as_str()]),
+        None => on_node::nodes_of(selected()),
+    };
+    if !request.follow {
+        on_node::check_any_present(status, &nodes, CANNOT)?;
+    }
+    if let count @ 1.. = on_node::count_absent(status, &nodes) {
+        out.say(on_node::skipped(count));
+    }
+
+    let present = status.nodes.iter().filter(|it| it.is_device() && !it.is(NodeState::Lost));
+    let asked = present.filter(|node| nodes.contains(node.id.as_str()));
+    let devices: BTreeSet<String> = asked.map(|node| node.id.clone()).collect();
+    if args.since.is_none() && args.tail.is_none() && !args.is_whole && args.task.is_none() {
+        request.device_tail = DEVICE_LINES;
+        if !devices.is_empty() {
+            out.say(format!(
+                "showing the newest {DEVICE_LINES} lines of each device; --node, --since or --tail \
+                 selects others"
+            ));
+        }
+    }
+    if request.follow && devices.len() > DEVICES_FOLLOWED_MAX {
+        out.say(format!(
+            "warning: following only {DEVICES_FOLLOWED_MAX} of {} devices; --node selects one",
+            devices.len()
+        ));
+    }
+    Ok(devices)
 }
 
 /// Validates `request`, and returns whether the cluster knows the task that it names, or `true` if
@@ -226,11 +294,11 @@ fn check_has_visitors(service: &v1::Service) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the ids of the nodes that have no task of the `services`.
+/// Returns the ids of the servers that have no task of the `services`.
 fn idle_nodes(status: &v1::Status, services: &BTreeSet<String>) -> BTreeSet<String> {
     let services = status.services.iter().filter(|service| services.contains(&service.name));
     let busy = BTreeSet::from_iter(services.flat_map(|it| &it.tasks).map(|task| &task.node));
-    status.nodes.iter().map(|node| node.id.clone()).filter(|id| !busy.contains(id)).collect()
+    status.servers().map(|node| node.id.clone()).filter(|id| !busy.contains(id)).collect()
 }
 
 /// Returns a warning if some of the `idle_nodes` are lost, because those are not asked for lines.
@@ -250,7 +318,9 @@ fn no_output(service: &str, request: &v1::LogsRequest, nodes: &[v1::Node]) -> St
         "" => format!("`{service}`"),
         task => format!("task `{task}`"),
     };
-    if nodes.iter().any(|node| node.is(NodeState::Lost)) {
+    if !request.node.is_empty() {
+        format!("node {} has no lines of {subject}", name_of(&request.node, nodes))
+    } else if nodes.iter().any(|node| node.is(NodeState::Lost) && !node.is_device()) {
         format!("the nodes that answer have no lines of {subject}")
     } else if request.since_ms > 0 {
         format!("there is no output of {subject} since the requested time")

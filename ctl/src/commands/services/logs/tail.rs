@@ -24,7 +24,7 @@ impl ReplicaTails {
         }
         let declared = BTreeMap::from_iter(status.services.iter().map(|it| (&it.name, it)));
         let names = request.more_services.iter().chain([&request.service]);
-        let limit = |name: &String| ReplicaTail::of(declared.get(name).copied(), request.tail);
+        let limit = |name: &String| ReplicaTail::of(declared.get(name).copied(), request);
         ReplicaTails(names.map(|name| (name.clone(), limit(name))).collect())
     }
 
@@ -50,17 +50,29 @@ struct ReplicaTail {
     replicas: usize,
     /// The ids of the tasks that have not been replaced.
     current_tasks: BTreeSet<String>,
+    /// Whether each node has one replica, as with a service on devices.
+    is_per_node: bool,
 }
 
 impl ReplicaTail {
-    /// Prepares to keep `lines_max` lines of each replica. `service` is `None` if it was removed.
-    fn of(service: Option<&v1::Service>, lines_max: u32) -> ReplicaTail {
+    /// Prepares to apply the `tail` of `request` to each replica. `service` is `None` if it was
+    /// removed.
+    fn of(service: Option<&v1::Service>, request: &v1::LogsRequest) -> ReplicaTail {
         // Treat all runs of a scheduled service as one replica, and likewise a removed service.
         let service = service.filter(|service| service.schedule.is_empty());
         let current = service.iter().flat_map(|service| &service.tasks).filter(|task| task.wanted);
+        let current = current.filter(|task| request.node.is_empty() || task.node == request.node);
         let current_tasks: BTreeSet<String> = current.map(|task| task.id.clone()).collect();
-        let replicas = service.map_or(1, |service| service.desired.max(1) as usize);
-        ReplicaTail { lines_max: lines_max as usize, replicas, current_tasks }
+        let replicas = match service {
+            Some(service) if request.node.is_empty() => service.desired as usize,
+            _ => current_tasks.len(),
+        };
+        ReplicaTail {
+            lines_max: request.tail as usize,
+            replicas: replicas.max(1),
+            current_tasks,
+            is_per_node: service.is_some_and(|service| service.devices.is_some()),
+        }
     }
 
     /// Decides which of `lines` (oldest first) to leave out, so that each replica keeps only its
@@ -79,10 +91,12 @@ impl ReplicaTail {
 
         // Count each replica's lines from the end. A task's first line over the limit gives its
         // offset.
-        let mut counts = vec![0; self.replicas];
+        let mut counts = BTreeMap::new();
         let mut omitted = BTreeMap::new();
         for line in lines.iter().rev() {
-            let count = &mut counts[replica_of[&line.task]];
+            let replica =
+                if self.is_per_node { (&*line.node, 0) } else { ("", replica_of[&line.task]) };
+            let count: &mut usize = counts.entry(replica).or_default();
             *count += 1;
             if *count > self.lines_max {
                 omitted.entry(line.task.clone()).or_insert(line.end);
@@ -107,8 +121,8 @@ mod tests {
         let current_tasks = current.iter().map(|task| id(task)).collect();
         let line = |(task, end)| v1::LogLine { task: id(&task), end, ..Default::default() };
         let lines: Vec<_> = log.split(' ').zip(1_u64..).map(line).collect();
-        let omitted =
-            ReplicaTail { lines_max: 2, replicas, current_tasks }.omitted(&Vec::from_iter(&lines));
+        let omitted = ReplicaTail { lines_max: 2, replicas, current_tasks, is_per_node: false }
+            .omitted(&Vec::from_iter(&lines));
         let kept = lines.iter().filter(|line| omitted.get(&line.task) < Some(&line.end));
         kept.map(|line| line.task.replace("web.", "")).collect::<Vec<_>>().join(" ")
     }

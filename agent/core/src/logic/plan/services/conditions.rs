@@ -128,7 +128,10 @@ fn apply_timeouts(
     // The stop of a late migration is what its error has asked the user for.
     let is_ended_by_hand =
         service_of_migration_job(&service.name).is_some() && service.manual_replicas == Some(0);
-    let is_late = clock.spent_ms > deadline_ms + AFTER_DEADLINE_MS && !is_ended_by_hand;
+    // In an update of devices, each device has a deadline of its own.
+    let has_turns = service.is_updating() && state.is_fleet(service);
+    let is_late =
+        clock.spent_ms > deadline_ms + AFTER_DEADLINE_MS && !is_ended_by_hand && !has_turns;
     // A failover or a provider's work on a disk is not the version's time, but commands must not wait
     // for it for ever.
     let may_never_end = clock.owner == WaitOwner::AbsentNode || cause.reason == Reason::Attaching;

@@ -127,7 +127,7 @@ impl CrashLoops {
                     || history.is_some_and(|it| it.has_been_running_for(*required_uptime_ms, now))
             };
             let has_recovered = service.rollout == Rollout::Done
-                && state.tasks_of(name).filter(|task| task.should_run).all(is_stable);
+                && state.judged_tasks(service).filter(|task| task.should_run).all(is_stable);
             !has_recovered && fingerprint_of(service.spec()) == *spec_fingerprint
         });
     }
@@ -156,7 +156,7 @@ impl CrashLoops {
         };
         // A task that is restarted after each crash still counts as alive.
         if let Some(task) =
-            state.tasks_of(name).filter(|task| state.is_alive(task)).find(keeps_ending)
+            state.judged_tasks(service).filter(|task| state.is_alive(task)).find(keeps_ending)
         {
             let detail = task.problem().map(|detail| format!(": {detail}")).unwrap_or_default();
             Condition::Failed(cause(format!(

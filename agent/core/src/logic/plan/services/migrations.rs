@@ -43,7 +43,7 @@ pub(super) fn reason_job_cannot_succeed(input: &PlanInput, job: &ServiceRecord) 
     }
 
     // Killing a migration could leave it half applied, so only the user's own deadline does that.
-    let update = job.spec().update;
+    let update = &job.spec().update;
     if task.has_run() && !update.has_explicit_deadline() {
         return None;
     }

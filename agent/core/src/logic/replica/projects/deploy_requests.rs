@@ -228,7 +228,9 @@ fn operated_services<'a>(
     allowed_project: &ProjectName,
 ) -> Option<BTreeSet<&'a str>> {
     match command {
-        Command::ServiceRestart(name) | Command::ServiceRun(name) => Some([name.as_str()].into()),
+        Command::ServiceRestart(name)
+        | Command::ServiceRestartOn { name, .. }
+        | Command::ServiceRun(name) => Some([name.as_str()].into()),
         // The client may clean up after `disco run`, but not remove a declared service.
         Command::ServiceRemove(name) if is_one_off_service(name) => Some([name.as_str()].into()),
         Command::Project { project, change } if project == allowed_project => match change {

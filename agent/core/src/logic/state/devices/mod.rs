@@ -9,6 +9,8 @@ mod placement;
 pub(super) mod problems;
 mod release;
 mod volumes;
+pub(super) mod fleet;
+mod updates;
 
 use crate::logic::state::State;
 use disco_model::{base::ids::NodeId, cluster::node::NodeRecord};

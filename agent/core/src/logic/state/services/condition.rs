@@ -34,7 +34,7 @@ pub(crate) fn is_out_of_tries(task: &TaskRecord) -> bool {
 
 /// Computes the conditions of services from the replicated state.
 pub(crate) struct Assessor<'a> {
-    state: &'a State,
+    pub(in crate::logic::state) state: &'a State,
     /// The services whose end others wait for, with the longest deadline among those others.
     jobs: BTreeMap<&'a str, u64>,
 }
@@ -157,7 +157,10 @@ impl<'a> Assessor<'a> {
         {
             return Finding::Own(Condition::Blocked(cause(service, reason, message)));
         }
-        if let Some(task) = self.current_tasks(service).find(|task| task.last_report.lacks_data()) {
+        // In an update of devices, missing data fails only the device that lacks it.
+        if let Some(task) = self.current_tasks(service).find(|task| task.last_report.lacks_data())
+            && !(service.is_updating() && self.state.is_fleet(service))
+        {
             let message = task.last_report.error.clone();
             return Finding::Own(Condition::Blocked(cause(service, Reason::DataMissing, message)));
         }
@@ -219,6 +222,9 @@ impl<'a> Assessor<'a> {
         }
         if service.spec().schedule.is_some() {
             return true;
+        }
+        if let Some(fleet) = self.fleet(service) {
+            return self.is_fleet_ready(service, &fleet);
         }
         let mut healthy = 0;
         let tasks = self.state.judged_tasks(service);
@@ -290,6 +296,11 @@ impl<'a> Assessor<'a> {
         let state = self.state;
         let short_name =
             |dependency| ProjectName::from_full_name(&service.name).short_name(dependency);
+
+        if let Some(dependency) = self.fleet(service).and_then(|fleet| fleet.awaited_service()) {
+            let message = format!("its devices wait for {}", short_name(dependency));
+            return Some((dependency, message));
+        }
 
         // Outside an update, a service waits only after `disco start`, or to restart after a
         // failover.
@@ -465,6 +476,10 @@ impl<'a> Assessor<'a> {
         {
             let reason = if is_first_attempt(task) { Reason::Fetching } else { Reason::Starting };
             return (reason, progress_or_error(task));
+        }
+        // One device that has no room blocks no version that works on others.
+        if self.fleet(service).is_some_and(|fleet| fleet.newest.updated > 0 || !fleet.has_work()) {
+            return (Reason::Starting, String::new());
         }
         let failed_nodes = state.failed_nodes(service).len();
         let lacks_tasks =

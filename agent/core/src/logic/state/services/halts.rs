@@ -196,12 +196,12 @@ impl State {
     /// migrated its data or moved its folder to another node.
     fn resume_as_declared(&mut self, name: &str) {
         let Some(service) = self.services.get_mut(name) else { return };
-        let version = service.version;
-        service.resumed_version = Some(version);
+        service.resumed_version = Some(service.version);
+        let service = &self.services[name];
         let outdated = self
             .tasks_of(name)
             .filter(|task| task.should_run && !task.last_report.state.ended())
-            .filter(|task| task.version != version || self.has_folder_elsewhere(task));
+            .filter(|task| self.is_outdated(service, task) || self.has_folder_elsewhere(task));
         for number in outdated.map(|task| task.number).collect::<Vec<_>>() {
             self.mark_task_unwanted(number);
         }

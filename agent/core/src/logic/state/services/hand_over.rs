@@ -8,9 +8,10 @@
 use crate::logic::{kinds, state::State};
 use disco_model::{
     base::{ids::NodeId, per_node},
+    cluster::node::NodeRecord,
     services::{
         container::Mount,
-        service::{ServiceSpec, service_of_one_off},
+        service::{Replicas, ServiceSpec, service_of_one_off},
         service_record::{Rollout, ServiceRecord},
         task::{HandOver, TaskNumber, TaskRecord},
     },
@@ -176,10 +177,14 @@ impl State {
                     .spec_on(service.spec(), task.node)
                     .stateful_mounts()
                     .any(|name| self.volume(name).is_some_and(|volume| volume.node == task.node));
-                let is_followed = self.tasks_of(&task.service).any(|successor| {
+                let is_followed = self.tasks.on(task.node).any(|successor| {
                     successor.should_run && successor.inherits_files_from == Some(task.number)
                 });
-                let is_restart_unfinished = service.rollout != Rollout::Done;
+                // The restart of a single task is no update.
+                let is_restart_unfinished = service.rollout != Rollout::Done
+                    || (self.allows(kinds::DEVICES)
+                        && !task.should_run
+                        && (is_followed || self.lacks_replica(service, node)));
                 is_restart_unfinished
                     && (self.takes_tasks(node) || has_volume_on_node || is_followed)
             }
@@ -187,6 +192,16 @@ impl State {
             Some(HandOver::Volumes) => true,
             None => false,
         }
+    }
+
+    /// Whether `service` has too few tasks, and the next one could be placed on `node`.
+    fn lacks_replica(&self, service: &ServiceRecord, node: &NodeRecord) -> bool {
+        if service.spec().replicas == Replicas::EveryNode {
+            return self.may_run(node, &service.name, service.spec())
+                && self.tasks_on(service, node.id).all(|task| !task.should_run);
+        }
+        let wanted = self.tasks_of(&service.name).filter(|task| task.should_run);
+        wanted.count() < self.desired_replicas(service) as usize
     }
 
     /// Returns another service that must start before the service `name` with this `spec`, because
@@ -263,7 +278,8 @@ impl State {
         let ended = self.tasks_of(service).filter(|task| {
             !task.should_run && task.last_report.state.ended() && self.is_kept_for_successor(task)
         });
-        ended.filter(move |task| !self.tasks_of(service).any(|successor| follows(successor, task)))
+        ended
+            .filter(move |task| !self.tasks.on(task.node).any(|successor| follows(successor, task)))
     }
 
     /// Returns the chain of predecessors whose files this task takes over (see

@@ -67,24 +67,45 @@ impl State {
         if service.served_ports.is_none() || new_tasks().next().is_none() {
             return None;
         }
-
-        // `listening` is `None` until the node has scanned the task's ports, which it does only for
-        // a task with its own network namespace. During an update, treat such a port as closed
-        // until the scan. Otherwise a program that exits before the scan would pass.
-        let awaits_port_scan = service.rollout != Rollout::Done && service.spec().has_own_network();
-        let is_closed = |port| {
-            new_tasks().all(|task| match &task.last_report.listening {
-                Some(ports) => !ports.contains(&port),
-                None => awaits_port_scan,
-            })
-        };
-        let (port, public) = published(service.spec())
-            .find(|&(port, public)| was_served(service, (port, public)) && is_closed(port))?;
-        Some(format!(
-            "nothing listens on port {port} (published as {public}), unlike before; if that is \
-             intended: `disco service accept {name}`"
-        ))
+        port_closed_by_all(service, new_tasks)
     }
+
+    /// Like `closed_port`, for one task.
+    pub(crate) fn closed_port_of(
+        &self,
+        service: &ServiceRecord,
+        task: &TaskRecord,
+    ) -> Option<String> {
+        if !runs(task) || task.version != service.version {
+            return None;
+        }
+        port_closed_by_all(service, || std::iter::once(task))
+    }
+}
+
+/// Returns a message if none of the `new_tasks` listens on a port that `service` has served.
+fn port_closed_by_all<'a, Tasks: Iterator<Item = &'a TaskRecord>>(
+    service: &ServiceRecord,
+    new_tasks: impl Fn() -> Tasks,
+) -> Option<String> {
+    let name = &service.name;
+
+    // `listening` is `None` until the node has scanned the task's ports, which it does only for
+    // a task with its own network namespace. During an update, treat such a port as closed
+    // until the scan. Otherwise a program that exits before the scan would pass.
+    let awaits_port_scan = service.rollout != Rollout::Done && service.spec().has_own_network();
+    let is_closed = |port| {
+        new_tasks().all(|task| match &task.last_report.listening {
+            Some(ports) => !ports.contains(&port),
+            None => awaits_port_scan,
+        })
+    };
+    let (port, public) = published(service.spec())
+        .find(|&(port, public)| was_served(service, (port, public)) && is_closed(port))?;
+    Some(format!(
+        "nothing listens on port {port} (published as {public}), unlike before; if that is \
+             intended: `disco service accept {name}`"
+    ))
 }
 
 fn runs(task: &TaskRecord) -> bool {

@@ -44,6 +44,7 @@ impl State {
         self.services.values().filter(move |service| {
             service.is_updating()
                 && self.is_update_waiting(service)
+                && !self.is_excluded(service, node)
                 && self.is_expected_on(service, node)
         })
     }
@@ -191,6 +192,7 @@ impl State {
 
         let (dependency, condition) = declared
             .chain(implied)
+            .filter(|(name, _)| !self.is_awaited_on_each_device(service, name))
             .find(|(name, condition)| !self.has_reached(name, *condition))?;
         let name = ProjectName::from_full_name(&service.name).short_name(dependency).into_owned();
         let message = match condition {
@@ -203,6 +205,13 @@ impl State {
             WaitCondition::DoneOrFailed => format!("it waits for {name} to exit"),
         };
         Some((dependency, message))
+    }
+
+    /// Whether `service` and its dependency `name` both run on every device. Each device then waits
+    /// only for its own task of the dependency.
+    fn is_awaited_on_each_device(&self, service: &ServiceRecord, name: &str) -> bool {
+        let dependency = self.services.get(name).filter(|it| it.manual_stop.is_none());
+        dependency.is_some_and(|it| self.is_fleet(it)) && self.is_fleet(service)
     }
 
     /// Whether the service `name` has reached the `condition` that another service waits for:
@@ -222,6 +231,11 @@ impl State {
         // An external service is only an address outside the cluster. Its state is unknown, so do
         // not wait for it.
         if service.spec().external.is_some() {
+            return true;
+        }
+        // Devices may be off or broken, so it is enough that the version is deployed to them.
+        let is_deployed = service.rollout == Rollout::Done || service.has_resumed_rollout();
+        if is_deployed && service.manual_stop.is_none() && self.is_fleet(service) {
             return true;
         }
         // An optional dependency also ends the wait by failing.

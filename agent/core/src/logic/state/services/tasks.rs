@@ -22,7 +22,7 @@ use disco_model::{
     services::{
         container::Image,
         migration::awaits_program,
-        service::{Reservation, ServiceSpec},
+        service::{Replicas, Reservation, ServiceSpec},
         service_record::{LongRunning, Rollout, ServiceRecord},
         task::{
             HandOver, NextImage, ProcessExit, TaskHold, TaskNumber, TaskOrder, TaskRecord,
@@ -177,15 +177,19 @@ impl State {
     /// (`needs_newer_runner`).
     pub fn next_image(&self, task: &TaskRecord) -> Option<NextImage> {
         let service = self.services.get(&task.service)?;
-        let new_spec = service.spec();
+        let version = self.version_for(service, task.node)?;
+        let new_spec = service.specs.get(&version)?;
         let new = new_spec.container.as_ref()?;
         let running_spec = service.specs.get(&task.version)?;
 
+        // Counting the replicas of a service on every device takes long.
+        let is_on_each_device =
+            new_spec.replicas == Replicas::EveryNode && self.is_device(task.node);
         let is_being_replaced = task.should_run
-            && task.version != service.version
+            && task.version < version
             && service.rollout == Rollout::InProgress
             && !service.has_failed_on(task.node)
-            && self.desired_replicas(service) > 0;
+            && (is_on_each_device || self.desired_replicas(service) > 0);
         // A device gets nothing of a version that will run elsewhere.
         let is_excluded =
             |node: &NodeRecord| node.is_device() && !self.admits(node, &service.name, new_spec);
@@ -211,7 +215,7 @@ impl State {
         }
         Some(NextImage {
             task: task.number,
-            version: service.version,
+            version,
             image: new.image.clone(),
             needs_newer_runner,
             files,
@@ -247,9 +251,11 @@ impl State {
 
     /// Whether the service would be down until its node has fetched the image of the new version.
     /// Returns false if the task is not running, because the service is down already. A starting task
-    /// on a late node counts as running, because its machine may have just been switched on.
+    /// on a late node or a device counts as running, because it may have just been switched on.
     pub(crate) fn lacks_next_image(&self, task: &TaskRecord) -> bool {
-        let is_late = |service: &ServiceRecord| service.late_node(task.node).is_some();
+        let is_late = |service: &ServiceRecord| {
+            service.late_node(task.node).is_some() || self.is_device(task.node)
+        };
         let serves = match task.last_report.state {
             TaskState::Running => true,
             TaskState::Starting => {
@@ -473,7 +479,10 @@ impl State {
         let is_update_paused = matches!(service.rollout, Rollout::Stopped(_))
             || service.has_failed_on(node)
             || self.is_update_waiting(service);
-        version == service.version || (is_update_paused && service.may_start(version))
+        // Each device has a version of its own.
+        version == service.version
+            || (is_update_paused && service.may_start(version))
+            || (service.specs.contains_key(&version) && self.is_fleet(service))
     }
 
     /// Returns a refusal if `node` does not exist or accepts no new tasks, or if the node or the

@@ -202,7 +202,7 @@ mod tests {
     /// Returns the first minutes of the blocks that overlap these minutes.
     fn read(folder: &Path, since: u32, until: u32) -> Vec<u32> {
         let [since_ms, until_ms] = [since, until].map(|minute| u64::from(minute) * MINUTE_MS);
-        let request = v1::HistoryRequest { since_ms, until_ms, service: String::new() };
+        let request = v1::HistoryRequest { since_ms, until_ms, ..Default::default() };
         let blocks = HistoryReader::new(folder.to_owned(), request).next_blocks();
         let mut found =
             Vec::from_iter(blocks.expect("it is read").iter().map(|it| it.first_minute));

@@ -171,8 +171,12 @@ impl History {
         since_ms: u64,
         started_ms: u64,
     ) -> bool {
-        let request =
-            v1::HistoryRequest { since_ms, until_ms: started_ms, service: service.into() };
+        let request = v1::HistoryRequest {
+            since_ms,
+            until_ms: started_ms,
+            service: service.into(),
+            ..Default::default()
+        };
         let has_requests = |block: v1::HistoryBlock| {
             let mut entries = block.services.iter().flat_map(|service| &service.entries);
             // A block may begin before `since_ms`, so ignore its entries that have ended by then.

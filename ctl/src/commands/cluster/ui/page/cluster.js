@@ -2,8 +2,8 @@
 
 import { dot, fill, make } from "./dom.js";
 import { clusterGraphs } from "./graphs.js";
-import { ago, isSilent, latest, points } from "./state.js";
-import { byName, count, joined, moment, percent, size, span } from "./text.js";
+import { ago, isDevice, isSilent, latest, points } from "./state.js";
+import { byName, count, joined, moment, percent, size, someOf, span } from "./text.js";
 
 export function cluster() {
   for (const part of [nodes, lists, events, clusterGraphs]) part(latest);
@@ -18,7 +18,8 @@ function meter(name, used, all, text) {
 /** @param {State} state */
 function nodes({ status, usage, answered_ms }) {
   const known = new Map((usage ?? []).map((node) => [node.id, node]));
-  fill("node-list", status.nodes.toSorted((a, b) => byName(a.name, b.name)).map((node) => {
+  const servers = status.nodes.filter((node) => !isDevice(node));
+  fill("node-list", [...servers.toSorted((a, b) => byName(a.name, b.name)).map((node) => {
     const used = known.get(node.id);
     const tasks = status.services.flatMap((service) => service.tasks).filter((task) => task.node === node.id && task.state === "running").length;
     const cpu = points.at(-1)?.nodes[node.name]?.[0] ?? 0;
@@ -32,7 +33,19 @@ function nodes({ status, usage, answered_ms }) {
       used?.answered && make("div", { class: "bars" }, meter("CPU", cpu, 100, percent(cpu)),
         meter("Memory", used.memory_used, used.memory, `${size(used.memory_used)} of ${size(used.memory)}`),
         used.disk > 0 && meter("Disk", used.disk - used.disk_free, used.disk, `${size(used.disk_free)} free`)));
-  }));
+  }), devices(status.nodes.filter(isDevice))]);
+}
+
+/** One card for all devices, of which there may be hundreds. @param {ClusterNode[]} all */
+function devices(all) {
+  const absent = all.filter(({ state }) => state === "lost");
+  const behind = all.filter((node) => node.behind.length > 0 || node.is_release_behind);
+  /** @param {string} what @param {ClusterNode[]} some */
+  const line = (what, some) => some.length > 0 && make("div", { class: "dim" }, `${some.length} ${what}: ${someOf(some.map(({ name }) => name))}`);
+  return all.length > 0 && make("div", { class: "node" },
+    make("div", { class: "top" }, dot(absent.length < all.length ? "good" : ""), make("b", {}, count(all.length, "device")),
+      make("span", { class: "dim push" }, `${all.length - absent.length} online`)),
+    line("absent", absent), line("behind", behind));
 }
 
 /** @param {string} look @param {string} name @param {string} fact @param {string} more @param {string | null} problem */
@@ -41,11 +54,24 @@ const row = (look, name, fact, more, problem) => make("div", { class: "row" }, m
 
 /** @param {State} state */
 function lists({ status, copied, now_ms }) {
-  fill("volumes", status.volumes.map(({ name, node, used_by, mirror }) => {
+  const deviceIds = new Set(status.nodes.filter(isDevice).map(({ id }) => id));
+  // The volumes that a service has on its devices, like `buffer@shop12`, share one row.
+  const groups = Map.groupBy(status.volumes, ({ name, node }) => (deviceIds.has(node) && name.includes("@") ? name.replace(/@.*/, "") : ""));
+  const single = groups.get("") ?? [];
+  groups.delete("");
+  const summaries = [...groups].map(([name, volumes]) => {
+    const backups = volumes.map((volume) => copied[volume.name]);
+    const times = backups.flatMap(({ at_ms }) => at_ms ?? []);
+    const troubled = volumes.filter((volume) => copied[volume.name].problem).map((volume) => volume.name);
+    return row(troubled.length > 0 ? "bad" : backups.every(({ off }) => off) ? "" : times.length === volumes.length ? "good" : "wait", name,
+      times.length > 0 ? `oldest backup ${ago(Math.min(...times))}` : "no backup", joined(`on ${count(volumes.length, "device")}`, `${times.length} backed up`),
+      troubled.length > 0 ? `${someOf(troubled)}: ${copied[troubled[0]].problem}` : null);
+  });
+  fill("volumes", [...single.map(({ name, node, used_by, mirror }) => {
     const { at_ms, place, problem, off, mirror: pair } = copied[name];
     const facts = [`on ${status.nodes.find((one) => one.id === node)?.name ?? "no node"}`, pair, place && `backup on ${place}`, used_by.length ? `used by ${used_by.join(", ")}` : "not used"];
     return row(problem || (mirror && mirror.state !== "in_step") ? "bad" : off ? "" : at_ms ? "good" : "wait", name, at_ms ? `backup ${ago(at_ms)}` : "no backup", joined(...facts), problem);
-  }), "There are no volumes.");
+  }), ...summaries], "There are no volumes.");
   fill("certificates", status.certificates.map(({ name, state, until_ms, problem }) =>
     row({ valid: "good", ordered: "wait" }[state] ?? "bad", name, state === "valid" && until_ms ? `valid for ${span(until_ms - now_ms)}` : state, "", problem)), "The cluster has no certificates for public names.");
 }

@@ -1,7 +1,7 @@
 // The state of the whole cluster, the age of that knowledge, and the problems: one line each, which unfolds.
 
 import { byId, fill, make } from "./dom.js";
-import { isSilent, latest, placeOf } from "./state.js";
+import { isDevice, isSilent, latest, placeOf } from "./state.js";
 import { byName, count, joined, moment, to } from "./text.js";
 
 /** @typedef {keyof typeof SILENCES} Silence */
@@ -38,7 +38,9 @@ export function header(silence) {
   if (!latest) return;
   const { nodes } = latest.status;
   const leader = nodes.find((node) => node.leader);
-  byId("facts").textContent = joined(count(nodes.length, "node"), count(latest.projects.flatMap(({ services }) => services).length, "service"), !silence && leader && `${leader.name} leads`);
+  const devices = nodes.filter(isDevice).length;
+  byId("facts").textContent = joined(count(nodes.length - devices, devices > 0 ? "server" : "node"), devices > 0 && count(devices, "device"),
+    count(latest.projects.flatMap(({ services }) => services).length, "service"), !silence && leader && `${leader.name} leads`);
 }
 
 /** @param {Project} [shown] the open project, if any. Problems of nodes may concern it too; those of other projects do not. */

@@ -5,9 +5,12 @@ import { serviceGraphs } from "./graphs.js";
 import { follow } from "./logs.js";
 import { map } from "./map.js";
 import { addressesOf } from "./projects.js";
-import { healthOf, latest, lookOf, previewOf, problemOf, serviceOf, servicesOf } from "./state.js";
-import { joined, to } from "./text.js";
+import { healthOf, isDevice, latest, lookOf, previewOf, problemOf, serviceOf, servicesOf } from "./state.js";
+import { count, joined, to } from "./text.js";
 import { idOf, listDeploys, oneDeploy } from "./versions.js";
+
+// As `LISTED_MAX` in render/devices.rs.
+const LOGGED_DEVICES = 10;
 
 /**
  * Returns the view that a project opens on: a service with a problem, else a failed deploy, else the public service.
@@ -54,16 +57,21 @@ function oneService(project, { name, short, published, logs, restart, shell }) {
   const service = /** @type {Service} */ (serviceOf(name));
   const program = service.image ?? service.command.join(" ");
   const tasks = service.tasks.filter((task) => task.wanted);
-  const nodes = [...new Set(tasks.map((task) => latest.status.nodes.find(({ id }) => id === task.node)?.name).filter(Boolean))];
+  const nodeById = new Map(latest.status.nodes.map((node) => [node.id, node]));
+  const homes = [...new Set(tasks.flatMap((task) => nodeById.get(task.node) ?? []))];
+  const devices = homes.filter(isDevice);
+  const nodes = homes.filter((node) => devices.length <= 3 || !isDevice(node)).map((node) => node.name);
+  if (devices.length > 3) nodes.push(count(devices.length, "device"));
+  const behind = latest.status.nodes.filter((node) => node.behind.includes(name)).length;
   // The tasks of a job end as intended, with "exit code 0".
   const ended = service.schedule || service.condition.state === "ready" ? undefined : tasks.find((task) => task.state !== "running" && task.last_error);
   const why = service.condition.message ?? service.unplaced[0] ?? service.roll_problem ?? ended?.last_error ?? problemOf(service)?.text;
   fill("about", [make("h3", {}, short), make("p", { class: "dim subtitle" }, make("span", { class: "cut", title: program }, program),
-    make("span", {}, joined(service.schedule, nodes.length > 0 && `on ${nodes.join(", ")}`, ...published))),
+    make("span", {}, joined(service.schedule, nodes.length > 0 && `on ${nodes.join(", ")}`, behind > 0 && `${count(behind, "device")} behind`, ...published))),
     why && make("p", { class: "why", tabindex: 0 }, why), command("Logs", why && logs),
     command("Restart", restart), command("Shell", shell), command("Roll back", project.rollback), command("Unpin", project.unpin)]);
   serviceGraphs(service);
-  follow(`service=${name}&follow`, "Logs");
+  follow(`service=${name}&follow`, devices.length > LOGGED_DEVICES ? `Logs of ${LOGGED_DEVICES} devices` : "Logs");
 }
 
 addEventListener("click", async ({ target }) => {

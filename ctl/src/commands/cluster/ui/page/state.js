@@ -50,6 +50,9 @@ export const problemsOf = (project) => latest.status.problem_details.filter((pro
 /** @param {Service} service */
 export const problemOf = (service) => latest.status.problem_details.find(({ fields }) => fields.service === service.name);
 
+/** @param {ClusterNode} node */
+export const isDevice = ({ role }) => role === "device";
+
 /**
  * Whether a node should answer, but does not. This shows before the cluster declares the node lost. A node that has never answered
  * may just be out of the managers' reach, and a lost node that is no problem may be away.
@@ -60,7 +63,7 @@ export const isSilent = ({ id, name, state }) => latest.usage?.find((one) => one
     : id in latest.answered_ms && (state === "ready" || latest.status.leader === null));
 
 /** @param {Service} service @returns whether the status counts a task as running on a node that no longer answers */
-const isInDoubt = (service) => latest.status.nodes.some((node) => node.state !== "lost" && service.tasks.some((task) => task.wanted && task.node === node.id) && isSilent(node));
+const isInDoubt = (service) => latest.status.nodes.some((node) => !isDevice(node) && node.state !== "lost" && service.tasks.some((task) => task.wanted && task.node === node.id) && isSilent(node));
 
 /** @type {Record<string, string>} */
 const CONDITIONS = { ready: "good", stopped: "", progressing: "wait", blocked: "bad", failed: "bad" };

@@ -18,6 +18,8 @@ export const count = (number, word) => `${number} ${word}${number === 1 ? "" : "
 export const joined = (...facts) => facts.filter(Boolean).join(" · ");
 /** Orders names so that `n2` comes before `n10`. */
 export const byName = new Intl.Collator([], { numeric: true }).compare;
+/** Names the first three, and counts the others. @param {string[]} names */
+export const someOf = (names) => `${names.toSorted(byName).slice(0, 3).join(", ")}${names.length > 3 ? ` and ${names.length - 3} more` : ""}`;
 
 /** @param {number} ms @param {Intl.DateTimeFormatOptions} [more] */
 export const minute = (ms, more) => new Date(ms).toLocaleString([], { hour: "2-digit", minute: "2-digit", hourCycle: "h23", ...more });

@@ -91,6 +91,8 @@ interface ClusterNode {
   state: string;
   leader: boolean;
   reason: string | null;
+  behind: string[];
+  is_release_behind: boolean;
 }
 
 interface Service {

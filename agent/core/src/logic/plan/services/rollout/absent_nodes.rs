@@ -1,7 +1,7 @@
 //! Plans around absent nodes. Such a node keeps the tasks (replicas) that no other node can take
 //! over, and its update is postponed until it returns (`state/services/declarations/late_updates.rs`).
 
-use super::{ANY_NODE, ServicePlan};
+use super::{ANY_NODE, ServicePlan, devices};
 use crate::logic::{
     kinds,
     plan::{
@@ -11,6 +11,7 @@ use crate::logic::{
             task_status::{has_finished_for_good, is_pinned_by_sidecar},
         },
     },
+    state::Fleet,
 };
 use disco_model::{
     base::ids::NodeId,
@@ -30,18 +31,25 @@ pub(super) struct AbsentTask<'a> {
     can_move: bool,
 }
 
-fn command(service: &ServiceRecord, step: LateStep) -> Command {
+pub(super) fn command(service: &ServiceRecord, step: LateStep) -> Command {
     Command::ServiceLateUpdate { service: service.name.clone(), version: service.version, step }
 }
 
 /// Returns the command that resumes the service's update, if a late node has returned or the update
 /// no longer waits for an absent node. Nothing else may be planned for the service before it.
-pub(super) fn resume_command(input: &PlanInput, service: &ServiceRecord) -> Option<Command> {
+pub(super) fn resume_command(
+    input: &PlanInput,
+    service: &ServiceRecord,
+    fleet: Option<&Fleet>,
+) -> Option<Command> {
     let state = input.state;
     let is_due = match service.rollout {
         // A stopped service gets its backup too, because `disco run` may start its new image.
         Rollout::InProgress if state.can_resume_backup(service) => true,
         _ if service.manual_stop.is_some() => false,
+        Rollout::Done | Rollout::Stopped(_) if let Some(fleet) = fleet => {
+            devices::must_resume(input, service, fleet)
+        }
         Rollout::Done => service.late_nodes().any(|(id, late)| {
             late.failure.is_none()
                 && state.nodes.get(&id).is_some_and(|node| state.takes_tasks(node))

@@ -77,7 +77,11 @@ impl<'a> ServicePlan<'a> {
     /// Begins to replace `old_task` on its own node. With the update order `start-first`, starts
     /// the new task beside the old one if it fits, and waits if it may fit soon. Otherwise stops
     /// the old task, and a later plan places the new one.
-    fn replace_on_same_node(&mut self, old_task: &'a TaskRecord, capacity: &mut FreeCapacity<'a>) {
+    pub(super) fn replace_on_same_node(
+        &mut self,
+        old_task: &'a TaskRecord,
+        capacity: &mut FreeCapacity<'a>,
+    ) {
         let only_node = Some(old_task.node);
         // Wait if the node's measured free memory is too little for both tasks, or not known yet.
         if self.start_first && self.must_wait_for_memory(capacity, only_node) {

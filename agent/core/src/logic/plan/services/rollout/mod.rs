@@ -6,6 +6,7 @@
 mod absent_nodes;
 mod balance;
 mod classify;
+mod devices;
 mod every_node;
 mod memory;
 mod outcome;
@@ -115,7 +116,8 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
             continue;
         }
 
-        if let Some(command) = absent_nodes::resume_command(input, service) {
+        let fleet = assessor.fleet(service);
+        if let Some(command) = absent_nodes::resume_command(input, service, fleet.as_ref()) {
             decisions.push(Decision::Propose(command));
             continue;
         }
@@ -129,11 +131,15 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
         }
         // An update may have to wait for other services, or run a database migration first.
         plan.plan_dependencies_and_migration();
-        plan.plan_replicas(&mut capacity);
-        if may_rebalance && plan.try_rebalance(&mut capacity) {
-            may_rebalance = false;
+        if let Some(fleet) = &fleet {
+            plan.plan_devices(fleet, &mut capacity);
+        } else {
+            plan.plan_replicas(&mut capacity);
+            if may_rebalance && plan.try_rebalance(&mut capacity) {
+                may_rebalance = false;
+            }
+            plan.check_progress();
         }
-        plan.check_progress();
 
         if plan.commands.iter().any(|command| matches!(command, Command::TaskStop(_))) {
             services_losing_a_task.insert(service.name.as_str());
@@ -497,6 +503,11 @@ impl<'a> ServicePlan<'a> {
             // `etcd2` must not stop while `etcd1` is down, or etcd would lose its quorum.
             quorum_wait_reason: None,
         };
+
+        // `plan_devices` looks at each device by itself.
+        if state.is_fleet(service) {
+            return plan;
+        }
 
         // Find the stopping tasks that must exit before their replacements may start: all of them
         // if the update stops old tasks first, and otherwise those whose node lacks the memory for

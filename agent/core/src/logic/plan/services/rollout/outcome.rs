@@ -77,6 +77,12 @@ impl<'a> ServicePlan<'a> {
         if service.rollout != Rollout::InProgress {
             return;
         }
+        self.check_failure();
+    }
+
+    /// Fails the update that is in progress, or suspends it, if there is a reason to.
+    pub(super) fn check_failure(&mut self) {
+        let service = self.service;
 
         // An update can require a backup of its volumes and a database migration. It fails if one of
         // those fails, or if its own tasks do.
@@ -127,7 +133,7 @@ impl<'a> ServicePlan<'a> {
     /// Adds the command that records the failure of the update, with `reason` for the user, and
     /// withdraws the planned commands that would start more of its tasks. `on_late_node` is the
     /// command to add instead if the failure concerns only one node.
-    fn fail_rollout(&mut self, reason: &str, on_late_node: Option<Command>) {
+    pub(super) fn fail_rollout(&mut self, reason: &str, on_late_node: Option<Command>) {
         let service = self.service;
         self.commands.retain(|command| {
             !matches!(command, Command::TaskPlace { .. } | Command::ServiceMigrate(_))
@@ -166,10 +172,7 @@ impl<'a> ServicePlan<'a> {
         let failed_task =
             self.tasks_of_newest_version().find(|task| self.fails_update(task, spent_ms));
         let reason = if let Some(task) = failed_task {
-            let node = state.nodes.get(&task.node).map_or("a node", |node| node.name.as_str());
-            let error = task.last_report.error.as_str();
-            let detail = if error.is_empty() { "it exited" } else { error };
-            format!("task {}.{} on {node} did not stay up: {detail}", task.service, task.number.0)
+            self.describe_failed_task(task)
         } else if spent_ms > deadline_ms {
             let detail =
                 self.cause_of_delay().map(|cause| format!(": {cause}")).unwrap_or_default();
@@ -184,6 +187,13 @@ impl<'a> ServicePlan<'a> {
         Some((reason, on_late_node))
     }
 
+    pub(super) fn describe_failed_task(&self, task: &TaskRecord) -> String {
+        let node = self.input.state.nodes.get(&task.node).map_or("a node", |it| it.name.as_str());
+        let error = task.last_report.error.as_str();
+        let detail = if error.is_empty() { "it exited" } else { error };
+        format!("task {}.{} on {node} did not stay up: {detail}", task.service, task.number.0)
+    }
+
     /// Returns the kept tasks by which an update is judged. Older tasks are kept while the update
     /// waits for another service, and may have failed long ago.
     pub(super) fn tasks_of_newest_version(&self) -> impl Iterator<Item = &'a TaskRecord> {
@@ -192,7 +202,7 @@ impl<'a> ServicePlan<'a> {
 
     /// Returns whether a task of the new version has crashed so often that the update, which has
     /// used `spent_ms` of its deadline, counts as failed.
-    fn fails_update(&self, task: &TaskRecord, spent_ms: u64) -> bool {
+    pub(super) fn fails_update(&self, task: &TaskRecord, spent_ms: u64) -> bool {
         !self.may_crash_after_failover(task)
             && (self.has_used_up_its_attempts(task) || self.is_too_slow_to_retry(task, spent_ms))
     }
@@ -255,7 +265,7 @@ impl<'a> ServicePlan<'a> {
         self.input.state.closed_port(self.service)
     }
 
-    fn end_rollout(&mut self, roll: Rollout) {
+    pub(super) fn end_rollout(&mut self, roll: Rollout) {
         self.commands.push(Command::RolloutEnded {
             service: self.service.name.clone(),
             version: self.service.version,

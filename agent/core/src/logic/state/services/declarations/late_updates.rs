@@ -50,18 +50,20 @@ impl State {
     ) -> impl Iterator<Item = &'a TaskRecord> {
         let is_per_node =
             service.spec().replicas == Replicas::EveryNode && self.allows(kinds::LATE_UPDATES);
+        // A device on which it has failed stays out of it, and has a problem of its own.
         let is_skipped = move |node| {
             !self.is_present(node)
-                || (service.rollout == Rollout::InProgress && service.has_failed_on(node))
+                || (service.has_failed_on(node)
+                    && (service.rollout == Rollout::InProgress || self.is_device(node)))
         };
         self.tasks_of(&service.name).filter(move |task| !is_per_node || !is_skipped(task.node))
     }
 
-    /// Returns the nodes on which a task of the service's newest version is up, by their last
+    /// Returns the nodes on which a task of the version that is meant for them is up, by their last
     /// reports.
     pub(crate) fn updated_nodes(&self, service: &ServiceRecord) -> BTreeSet<NodeId> {
         let wanted = self.tasks_of(&service.name).filter(|task| task.should_run);
-        let updated = wanted.filter(|task| task.version == service.version && task.is_up());
+        let updated = wanted.filter(|task| !self.is_outdated(service, task) && task.is_up());
         updated.map(|task| task.node).collect()
     }
 
@@ -93,12 +95,16 @@ impl State {
         node: NodeId,
     ) -> Option<u64> {
         let late = service.late_node(node).filter(|late| late.failure.is_some())?;
-        let version = late.old_version.filter(|version| service.may_start(*version))?;
+        late.old_version.filter(|version| self.is_safe_to_return_to(service, *version))
+    }
+
+    /// Whether a node may start this old `version` of `service` without harm.
+    pub(crate) fn is_safe_to_return_to(&self, service: &ServiceRecord, version: u64) -> bool {
         // Moving a container's files into a volume clears `last_completed`.
-        let is_safe = service.last_completed.is_some()
+        service.may_start(version)
+            && service.last_completed.is_some()
             && self.changed_volumes(&service.name, &service.specs[&version]).is_empty()
-            && !Assessor::new(self).is_job(service);
-        is_safe.then_some(version)
+            && !Assessor::new(self).is_job(service)
     }
 
     /// Whether the project's version is still undecided: none of its updates has stopped, and one
@@ -134,6 +140,7 @@ impl State {
                 late_update(service).is_suspended = is_in_progress;
                 detach_from_origin(service);
             }
+            LateStep::Turn(nodes) => self.begin_turns(name, nodes),
             LateStep::Resume => self.resume_update(name),
             LateStep::Fail(node, reason) => self.fail_update_on(name, node, &reason),
         }
@@ -156,7 +163,7 @@ impl State {
             let old_version = old_tasks.map(|task| task.version).max().or(replaced_version);
 
             let late = late_update(self.late_service(name));
-            late.nodes.entry(node).or_insert(LateNode { old_version, failure: None });
+            late.nodes.entry(node).or_insert(LateNode { old_version, ..LateNode::default() });
         }
     }
 
@@ -173,27 +180,31 @@ impl State {
             self.request_linked_backups(name);
         }
 
+        let is_fleet = self.is_fleet(&self.services[name]);
         let service = self.late_service(name);
-        if let Some(late) = &mut service.late_update {
-            late.is_suspended = false;
+        if service.late_update.is_some() || is_fleet {
+            late_update(service).is_suspended = false;
         }
         if service.rollout == Rollout::Done {
-            detach_from_origin(service);
             service.last_completed = Some(service.version);
+        }
+        if service.rollout == Rollout::Done || (is_fleet && service.rollout != Rollout::InProgress)
+        {
+            detach_from_origin(service);
             service.rollout = Rollout::InProgress;
         }
     }
 
     /// Records that the newest version has failed on `node`, and stops its tasks there if the old
     /// version may return. Unless the version is proven, this stops the whole update, and so holds
-    /// back the other nodes.
+    /// back the other nodes. For devices, the leader decides that from the share that has failed.
     fn fail_update_on(&mut self, name: &str, node: NodeId, reason: &str) {
         let reason = bounded(reason, EVENT_TEXT_BYTES_MAX);
         let late = late_update(self.late_service(name));
         late.nodes.entry(node).or_default().failure = Some(reason.clone());
 
         let service = &self.services[name];
-        let version = service.version;
+        let version = self.version_for(service, node).unwrap_or(service.version);
         let tasks = || self.tasks.on(node).filter(|task| task.service == name && task.should_run);
         let runs_on_every_node = service.spec().replicas == Replicas::EveryNode;
         let can_return = tasks().any(|task| task.version != version)
@@ -205,7 +216,7 @@ impl State {
                 && (is_out_of_tries(task) || !service.spec().refuses_rollback())
         };
         let failed_tasks: Vec<_> = tasks().filter(gives_way).map(|task| task.number).collect();
-        let goes_on = runs_on_every_node && self.is_proven(service);
+        let goes_on = self.is_fleet(service) || (runs_on_every_node && self.is_proven(service));
 
         for number in failed_tasks {
             self.mark_task_unwanted(number);

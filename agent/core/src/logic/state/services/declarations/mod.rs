@@ -99,6 +99,7 @@ impl State {
                 .nodes
                 .values()
                 .filter(|n| self.takes_tasks(n) && self.may_run(n, &service.name, service.spec()))
+                .filter(|n| self.version_for(service, n.id).is_some())
                 .count() as u32,
             (_, Some(by_hand)) => by_hand,
             (Replicas::Range(range), None) => {
@@ -117,8 +118,8 @@ impl State {
         self.tasks.of(service)
     }
 
-    /// The newest spec of each service, and the older specs of wanted tasks. A spec may come
-    /// several times.
+    /// The newest spec of each service, the older specs of wanted tasks, and those that `update.only`
+    /// leaves to other devices. A spec may come several times.
     pub(in crate::logic::state) fn specs_in_use(
         &self,
     ) -> impl Iterator<Item = (&ServiceRecord, &ServiceSpec)> {
@@ -129,7 +130,11 @@ impl State {
                 .filter(|service| service.version != task.version)?;
             Some((service, service.specs.get(&task.version)?.as_ref()))
         });
-        self.services.values().map(|service| (service, service.spec())).chain(older)
+        let former = self.services.values().filter_map(|service| {
+            service.spec().update.only.as_ref()?;
+            Some((service, service.specs.get(&service.former.as_ref()?.version)?.as_ref()))
+        });
+        self.services.values().map(|service| (service, service.spec())).chain(older).chain(former)
     }
 
     /// Checks `spec`, and creates or changes the service `name` of `project`. Refuses if the
@@ -324,6 +329,7 @@ impl State {
             failover_restart: None,
             long_running: None,
             late_update: None,
+            former: None,
         };
         self.services.insert(name.to_owned(), record);
         self.assign_user_ids();
@@ -390,6 +396,7 @@ impl State {
         first_starts: InitializingDependents,
     ) -> u64 {
         self.note_ports_of_predecessors(name);
+        self.note_former_version(name, &spec);
         self.forget_updated_nodes(name);
         let Some(service) = self.services.get(name) else { return 0 };
         let next_version = service.version + 1;
@@ -404,6 +411,10 @@ impl State {
         // Only a change of the spec can leave tasks running. Any other cause replaces them all.
         let may_keep_tasks =
             cause == VersionCause::Change && !self.may_have_migrated_folder(service, &spec);
+        // A change of `update.only` alone restarts nothing that has the version already.
+        let only_changes_devices = may_keep_tasks
+            && service.spec().update.only != spec.update.only
+            && service.spec().runs_same_process(&spec);
         if may_keep_tasks {
             self.move_unaffected_tasks_to_version(name, &spec, next_version);
         }
@@ -444,7 +455,9 @@ impl State {
             let is_restart = matches!(cause, VersionCause::Restart | VersionCause::Failover);
             self.mark_hand_overs(name, is_restart);
             self.count_as_failover_restart(name, cause);
-            self.restart_dependents(name, cause, first_starts);
+            if !only_changes_devices {
+                self.restart_dependents(name, cause, first_starts);
+            }
         }
         next_version
     }
@@ -522,7 +535,8 @@ impl State {
     }
 
     /// Drops the specs that are no longer needed. Keeps only the newest spec, the specs of existing
-    /// tasks and late nodes, the spec that was rolled out last, and the target of a rollback.
+    /// tasks and late nodes, the spec that was rolled out last, the former spec of devices, and the
+    /// target of a rollback.
     pub(super) fn drop_unused_specs(&mut self, name: &str) {
         let mut needed: BTreeSet<u64> = self.tasks_of(name).map(|task| task.version).collect();
         let Some(service) = self.services.get_mut(name) else { return };
@@ -530,6 +544,7 @@ impl State {
         needed.extend(service.last_completed);
         needed.extend(service.late_nodes().filter_map(|(_, node)| node.old_version));
         needed.extend(service.rollback_target());
+        needed.extend(service.former.as_ref().map(|former| former.version));
         service.specs.retain(|version, _| needed.contains(version));
         service.device_versions.take_if(|versions| {
             versions.retain(|version| needed.contains(version));
@@ -621,7 +636,7 @@ fn clear_failures_of_previous_update(service: &mut ServiceRecord, new_spec: &Ser
 
     // The late nodes on which the outgoing version has failed get another try.
     for node in service.late_update.iter_mut().flat_map(|late| late.nodes.values_mut()) {
-        node.failure = None;
+        (node.failure, node.turn_ms) = (None, None);
     }
 
     // A user's script can reject a spec. That spec gets another chance if it is set again.

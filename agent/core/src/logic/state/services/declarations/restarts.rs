@@ -9,12 +9,14 @@ use crate::logic::{
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
+    base::ids::NodeId,
     event::UpdateKind,
     projects::project::ProjectName,
     refusal::RefusalReason,
     services::{
         service::service_of_one_off,
         service_record::{Rollout, ServiceRecord},
+        task::HandOver,
     },
     volumes::update_copy::UpdateBackupStep,
 };
@@ -126,6 +128,7 @@ impl State {
         // finished.
         let reason = self.reworded("restart of all tasks".into(), "restarts".into());
         self.back_up_again(name);
+        self.restart_excluded_devices(name);
         // A task with the old value of a secret must serve until a task with the new value runs.
         let cause = if self.has_task_with_old_secret(name) {
             VersionCause::Secret
@@ -155,8 +158,56 @@ impl State {
             return false;
         };
         self.tasks_of(name).any(|task| {
-            task.should_run && task.version < renewed && task.files_for_successor.is_none()
+            task.should_run
+                && task.version < renewed
+                && task.files_for_successor.is_none()
+                && !self.is_excluded(&self.services[name], task.node)
         })
+    }
+
+    /// Restarts the tasks of the service `name` on `node`. Their successors start on the same node,
+    /// with their containers' files. The service keeps its version, so no other task restarts.
+    pub(in crate::logic::state) fn service_restart_on(
+        &mut self,
+        name: &str,
+        node: NodeId,
+    ) -> CommandOutcome {
+        let Some(service) = self.services.get(name) else { return no_service(name) };
+        let Some(record) = self.nodes.get(&node) else {
+            return CommandOutcome::because(RefusalReason::NoNode { node: node.to_string() });
+        };
+        let wanted = self.tasks_on(service, node).filter(|task| task.should_run);
+        let tasks: Vec<_> = wanted.map(|task| (task.number, task.version, task.started)).collect();
+        let obstacle = if service.manual_stop.is_some() {
+            Some(format!("it is stopped; `disco start {name}` starts it"))
+        } else if service.spec().schedule.is_some() || service_of_one_off(name).is_some() {
+            Some("its tasks run only once".into())
+        } else if !self.takes_tasks(record) {
+            Some(format!("it needs {}", self.describe_unavailable_node(node)))
+        } else if tasks.is_empty() || self.version_for(service, node).is_none() {
+            Some("it is not placed there".into())
+        } else {
+            None
+        };
+        if let Some(obstacle) = obstacle {
+            let text = format!("service `{name}` cannot restart on {}: {obstacle}", record.name);
+            return CommandOutcome::refused("invalid", text);
+        }
+
+        // Only a device starts an outdated task again. Elsewhere the update replaces it.
+        let text = format!("restart on {}", record.name);
+        let only_version = (!self.is_fleet(service)).then_some(service.version);
+        let has_started_task = tasks.iter().any(|(_, _, has_started)| *has_started);
+        for (number, version, has_started) in tasks {
+            let is_handed_over = only_version.is_none_or(|only| only == version)
+                && (has_started || !has_started_task);
+            if is_handed_over && let Some(task) = self.tasks.get_mut(&number) {
+                task.files_for_successor.get_or_insert(HandOver::All);
+            }
+            self.mark_task_unwanted(number);
+        }
+        self.event("service.updated", name, &text);
+        CommandOutcome::Done
     }
 
     /// Creates a version with the same spec, so that new tasks replace all tasks of the service.

@@ -107,7 +107,10 @@ impl State {
             && !self.restart_interrupts_first_start(name)
             && service.rollback_target().is_some_and(|version| service.may_start(version));
         let has_failed_on_late_node = service.node_failures().next().is_some();
-        self.keep_new_image(name, changed_volumes);
+        // Each device has data of its own, so no choice about the whole service is left to make.
+        if !(has_failed_on_late_node && self.is_fleet(service)) {
+            self.keep_new_image(name, changed_volumes);
+        }
 
         // A late node returns to its old version by itself, and no other node is rolled back for it.
         if has_failed_on_late_node {

@@ -219,7 +219,7 @@ impl State {
 
     /// Whether the task is still initializing a new volume, and has already written to it. Only a
     /// wanted, live task of the newest version counts.
-    fn may_be_importing(&self, task: &TaskRecord) -> bool {
+    pub(crate) fn may_be_importing(&self, task: &TaskRecord) -> bool {
         task.last_report.first_start == Some(FirstStart::Written)
             && task.should_run
             && self.is_alive(task)
