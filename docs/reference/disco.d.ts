@@ -454,7 +454,7 @@ interface ClusterNode {
   id: string; name: string; address: string; role: "manager" | "worker"; state: "joining" | "ready" | "unreachable" | "draining" | "lost" | "left"; leader: boolean;
   cpus: number; memory: number; labels: Record<string, string>; instance: string | null; joined_ms: number; since_ms: number;
   /** for a device: the services whose newest version it lacks */
-  behind: string[];
+  behind?: string[];
   reason: string | null; preference: "manager" | "worker" | null; clock_ahead_ms: number; task_users: "own" | "daemon" | "former" | null; toString(): string;
   /** its processes that run another binary than its daemon: see docs/reference/upgrades.md */
   old_processes: { role: "runner" | "links" | "ingress"; pid: number | null; code: string; why: string | null }[];

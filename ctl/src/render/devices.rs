@@ -26,7 +26,8 @@ pub fn summary(status: &v1::Status) -> String {
 pub fn what_is_behind(node: &v1::Node) -> Vec<String> {
     let mut names = Vec::from_iter(node.behind.iter().map(|name| plain(name)));
     if node.is_release_behind {
-        let failure = if node.upgrade_failure.is_empty() { "" } else { " (its upgrade has failed)" };
+        let failure =
+            if node.upgrade_failure.is_empty() { "" } else { " (its upgrade has failed)" };
         names.push(plain(format!("disco {}", node.release).trim_end()) + failure);
     }
     names

@@ -94,8 +94,6 @@ pub fn node(node: &v1::Node) -> Value {
         "reason": non_empty(&node.reason),
         // The role that an administrator has chosen for the node.
         "preference": non_empty(&node.preference),
-        // For a device: the services whose newest version it lacks.
-        "behind": node.behind,
         "clock_ahead_ms": node.clock_ahead_ms,
         // Whether each service runs as a Unix user of its own.
         "task_users": non_empty(&node.task_users),
@@ -103,6 +101,8 @@ pub fn node(node: &v1::Node) -> Value {
         "old_processes": node.old_processes.iter().map(old_process).collect::<Vec<_>>(),
     });
     if node.is_device() {
+        // The services whose newest version it lacks.
+        object["behind"] = node.behind.clone().into();
         object["release"] = json!({
             "version": non_empty(&node.release),
             "behind": node.is_release_behind,

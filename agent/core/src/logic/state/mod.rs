@@ -27,8 +27,8 @@ pub use cluster::{
     restoring::RestoreOrigin,
     time::ClockSetBack,
 };
-pub use devices::problems::ProblemOwner;
 pub(crate) use devices::fleet::{Device, Fleet, Stage};
+pub use devices::problems::ProblemOwner;
 pub use disco_model::base::units::rough_duration;
 pub(super) use events::bounded;
 pub(super) use machines::instances::HOUR_MS;

@@ -9,9 +9,9 @@ mod names;
 mod network;
 mod placement;
 mod reports;
+mod updates;
 mod upgrades;
 mod volumes;
-mod updates;
 
 use crate::support::cluster::Cluster;
 use disco_model::{

@@ -3,14 +3,14 @@
 
 mod absence;
 mod enrolment;
+pub(super) mod fleet;
 mod names;
 mod network;
 mod placement;
 pub(super) mod problems;
 mod release;
-mod volumes;
-pub(super) mod fleet;
 mod updates;
+mod volumes;
 
 use crate::logic::state::State;
 use disco_model::{base::ids::NodeId, cluster::node::NodeRecord};

@@ -39,7 +39,7 @@ function nodes({ status, usage, answered_ms }) {
 /** One card for all devices, of which there may be hundreds. @param {ClusterNode[]} all */
 function devices(all) {
   const absent = all.filter(({ state }) => state === "lost");
-  const behind = all.filter((node) => node.behind.length > 0 || node.is_release_behind);
+  const behind = all.filter((node) => node.behind?.length || node.release?.behind);
   /** @param {string} what @param {ClusterNode[]} some */
   const line = (what, some) => some.length > 0 && make("div", { class: "dim" }, `${some.length} ${what}: ${someOf(some.map(({ name }) => name))}`);
   return all.length > 0 && make("div", { class: "node" },

@@ -62,7 +62,7 @@ function oneService(project, { name, short, published, logs, restart, shell }) {
   const devices = homes.filter(isDevice);
   const nodes = homes.filter((node) => devices.length <= 3 || !isDevice(node)).map((node) => node.name);
   if (devices.length > 3) nodes.push(count(devices.length, "device"));
-  const behind = latest.status.nodes.filter((node) => node.behind.includes(name)).length;
+  const behind = latest.status.nodes.filter((node) => node.behind?.includes(name)).length;
   // The tasks of a job end as intended, with "exit code 0".
   const ended = service.schedule || service.condition.state === "ready" ? undefined : tasks.find((task) => task.state !== "running" && task.last_error);
   const why = service.condition.message ?? service.unplaced[0] ?? service.roll_problem ?? ended?.last_error ?? problemOf(service)?.text;

@@ -91,8 +91,9 @@ interface ClusterNode {
   state: string;
   leader: boolean;
   reason: string | null;
-  behind: string[];
-  is_release_behind: boolean;
+  /** These two only for a device. */
+  behind?: string[];
+  release?: { behind: boolean };
 }
 
 interface Service {
