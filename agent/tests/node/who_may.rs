@@ -57,8 +57,8 @@ Peer/NodeVolume  | unauthenticated | tls     | removed | denied | denied | denie
 Peer/NodeMirror  | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/TaskExec    | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/TaskTunnel  | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/ImageDocuments | unauthenticated | tls  | removed | yes    | denied | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
-Peer/ImageFile   | unauthenticated | tls     | removed | yes    | denied | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/ImageDocuments | unauthenticated | tls  | removed | yes    | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/ImageFile   | unauthenticated | tls     | removed | yes    | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/CopyImage   | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/Program     | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/Forward     | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied

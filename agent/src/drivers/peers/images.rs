@@ -72,13 +72,6 @@ impl Peers {
         }
     }
 
-    /// Returns the manager to which this node has last sent a report, and the address that it used.
-    pub(crate) fn last_report_target(&self) -> Option<(NodeId, String)> {
-        let last = self.0.report_channel.lock().expect("no code that holds this lock can panic");
-        let (target, _) = last.as_ref().filter(|(target, _)| target.known)?;
-        Some((target.way.node?, target.way.address.clone()))
-    }
-
     /// Makes a manager copy an image from another node. `from` is that node's id and address. The
     /// stream ends when the manager has the whole image.
     ///

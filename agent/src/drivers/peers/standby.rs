@@ -183,7 +183,7 @@ impl Peers {
     }
 
     /// On a device, returns where the leader last answered.
-    pub(super) fn standby_leader(&self) -> Option<ManagerAddress> {
+    pub(crate) fn standby_leader(&self) -> Option<ManagerAddress> {
         self.standby().own.as_ref().map(|own| own.leader.clone())
     }
 

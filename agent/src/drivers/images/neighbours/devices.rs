@@ -157,7 +157,8 @@ impl Images {
 
         let manager_failure = 'rounds: loop {
             // The address that takes the reports is known to work from behind this device's NAT.
-            let mut managers = Vec::from_iter(neighbours.peers.last_report_target());
+            let leader = neighbours.peers.standby_leader();
+            let mut managers = Vec::from_iter(leader.and_then(|it| Some((it.node?, it.address))));
             for manager in neighbours.sources(digest).await.nodes {
                 if managers.iter().all(|(node, _)| *node != manager.0) {
                     managers.push(manager);
