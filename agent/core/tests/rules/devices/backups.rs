@@ -234,6 +234,9 @@ fn a_device_is_backed_up_when_its_turn_comes_and_an_absent_one_blocks_nothing() 
     cluster.mark_lost(3);
     update(&mut cluster, with_image(collector("b"), "b"));
     assert_eq!(cluster.tasks("collector"), ["2:a", "3:a"]);
+    cluster.advance(10_000);
+    cluster.plan();
+    assert!(cluster.condition("collector").blocking_cause().is_none(), "`up` must keep waiting");
     assert_eq!(complete(&mut cluster), ["buffer@shop2"]);
     advance_update(&mut cluster);
     assert_eq!(cluster.tasks("collector"), ["2:b", "3:a"]);

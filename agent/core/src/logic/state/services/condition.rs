@@ -4,7 +4,10 @@
 //! These rules read only the replicated state. Whether a wait has lasted too long needs the
 //! leader's clock, so `plan/services/conditions.rs` adds that.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{
+    kinds,
+    state::{State, TurnBackup},
+};
 use disco_model::{
     cluster::node::NodeState,
     projects::project::ProjectName,
@@ -476,6 +479,16 @@ impl<'a> Assessor<'a> {
         {
             let reason = if is_first_attempt(task) { Reason::Fetching } else { Reason::Starting };
             return (reason, progress_or_error(task));
+        }
+        // A node's own volumes are backed up when its turn has come. That wait has a limit of its own.
+        for task in alive_tasks().filter(|task| task.should_run && task.version != service.version)
+        {
+            let backups = state.backups_in_turn(service, service.version, task.node, Some(task));
+            if let Some((name, _)) =
+                backups.iter().find(|it| matches!(it.1, TurnBackup::Running(_)))
+            {
+                return (Reason::Starting, format!("volume {name} is being backed up first"));
+            }
         }
         // One device that has no room blocks no version that works on others.
         if self.fleet(service).is_some_and(|fleet| fleet.newest.updated > 0 || !fleet.has_work()) {

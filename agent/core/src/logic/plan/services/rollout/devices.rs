@@ -15,7 +15,6 @@ use disco_model::{
     base::{codec, ids::NodeId},
     command::Command,
     services::{
-        service::ServiceSpec,
         service_record::{LateStep, Rollout, ServiceRecord},
         task::{HandOver, TaskRecord},
     },
@@ -25,8 +24,6 @@ use std::collections::BTreeMap;
 /// A plan tries to place tasks on at most this many devices of a service, because the time for
 /// each attempt grows with the size of the cluster.
 const ATTEMPTS_PER_PLAN: usize = 32;
-
-const BACKUP_MS: u64 = 120_000;
 
 /// A message names at most this many devices.
 const NAMED_MAX: usize = 5;
@@ -305,8 +302,9 @@ impl<'a> ServicePlan<'a> {
         // A device that has been silent since its deadline may be off, which is no failure.
         let deadline_ms = self.assessor.deadline_ms(service);
         let silent_ms = now.mono.saturating_sub(observed.heard_at(node.id));
+        // An old task may use its stop timeout twice: to drain its connections, and to exit.
         let is_making_room = device.stage == Stage::Trying && device.task.is_none();
-        let extra_ms = if is_making_room { time_to_make_room_ms(service.spec()) } else { 0 };
+        let extra_ms = if is_making_room { 2 * service.spec().stop_timeout_ms } else { 0 };
         if spent_ms <= deadline_ms + extra_ms + silent_ms {
             return None;
         }
@@ -320,13 +318,6 @@ impl<'a> ServicePlan<'a> {
             cause.map(|cause| format!(": {cause}")).unwrap_or_default()
         ))
     }
-}
-
-/// Returns how long a turn may take before its new task is placed. The old task may use its stop
-/// timeout twice, and its volumes are backed up first.
-fn time_to_make_room_ms(spec: &ServiceSpec) -> u64 {
-    let backup_ms = if spec.stateful_mounts().next().is_some() { BACKUP_MS } else { 0 };
-    2 * spec.stop_timeout_ms + backup_ms
 }
 
 /// Returns the place of `node` in the order of the update to `version`.
