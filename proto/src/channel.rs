@@ -38,7 +38,7 @@ use crate::{
     transfer,
     v1::{
         device_upgrade_client::DeviceUpgradeClient, disco_client::DiscoClient,
-        join_client::JoinClient, peer_client::PeerClient,
+        fleet_client::FleetClient, join_client::JoinClient, peer_client::PeerClient,
     },
 };
 use disco_os::socket_path::SocketPath;
@@ -213,6 +213,12 @@ impl Channel {
         JoinClient::new(self.clone())
             .max_decoding_message_size(bytes)
             .max_encoding_message_size(bytes)
+    }
+
+    /// The client for devices that have missed a new CA or cluster, with a limit on message size.
+    pub fn fleet_client(&self) -> FleetClient<Channel> {
+        let bytes = self.shared.limits.message_bytes_max;
+        FleetClient::new(self.clone()).max_decoding_message_size(bytes)
     }
 
     /// The client for calls between nodes, with limits on message size.

@@ -78,11 +78,13 @@ fn is_between_nodes(path: &str) -> bool {
     path.starts_with("/disco.v1.Peer/")
 }
 
-/// Whether this path may be called without a certificate. That is true for the methods of `Join`,
-/// and for paths outside `disco.v1`. The server checks this before it reads the body, so that a
-/// caller without a certificate cannot fill the memory with a large message.
+/// Whether this path may be called without a certificate. That is true for the methods of `Join`
+/// and `Fleet`, and for paths outside `disco.v1`. The server checks this before it reads the body,
+/// so that a caller without a certificate cannot fill the memory with a large message.
 fn needs_no_certificate(path: &str) -> bool {
-    !path.starts_with("/disco.v1.") || path.starts_with("/disco.v1.Join/")
+    !path.starts_with("/disco.v1.")
+        || path.starts_with("/disco.v1.Join/")
+        || path.starts_with("/disco.v1.Fleet/")
 }
 
 /// Whether the method at this path streams. Streaming calls have no overall deadline.

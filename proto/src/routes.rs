@@ -18,11 +18,13 @@ use tower_service::Service;
 use crate::{
     health::health_server,
     limits::ServerLimits,
-    v1::{device_upgrade_server, disco_server, join_server, peer_server},
+    v1::{device_upgrade_server, disco_server, fleet_server, join_server, peer_server},
 };
 
 /// The largest join request: a certificate request of about 300 bytes, names, and up to 16 labels.
 const JOIN_BYTES_MAX: usize = 16 * 1024;
+/// The largest request of a returning device, which names its volumes.
+const READMIT_BYTES_MAX: usize = 32 * 1024;
 /// The methods whose requests may contain all script files of a project, and so may exceed the
 /// usual size limit.
 const DEPLOY_METHODS: [&str; 3] = ["Write", "Plan", "Forward"];
@@ -88,6 +90,13 @@ impl Routes {
                 .max_encoding_message_size(bytes),
             None,
         )
+    }
+
+    /// Adds the service for returning devices, which also accepts callers without a certificate.
+    #[must_use]
+    pub fn fleet<T: fleet_server::Fleet>(self, service: Arc<T>) -> Routes {
+        let server = fleet_server::FleetServer::from_arc(service);
+        self.add(server.max_decoding_message_size(READMIT_BYTES_MAX), None)
     }
 
     /// Adds the service that nodes use to call each other.

@@ -325,6 +325,17 @@ pub enum Command {
         #[n(1)]
         certificate_status: CertificateStatus,
     },
+    // ---- the fleet key (kind 14)
+    #[n(370)]
+    Fleet(#[n(0)] super::cluster::fleet::FleetChange),
+    /// A device of the restored backup joins this cluster.
+    #[n(371)]
+    DeviceReturn {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        volumes: super::cluster::fleet::DeviceVolumes,
+    },
     // ---- upgrades (kind 6)
     /// Raises the ceiling (the newest kind that the log may hold). From this entry on, no older
     /// build can read the log.
@@ -709,6 +720,8 @@ impl Command {
             | Destroy
             | CaAdvance { .. }
             | StateCheck => CommandTopic::Cluster,
+            Fleet(_) => CommandTopic::Cluster,
+            DeviceReturn { .. } => CommandTopic::Leader,
             Volume(change) => change.topic(),
             InstanceEnd { .. }
             | Piece { .. }
@@ -783,6 +796,7 @@ impl Command {
             Batch(commands) => commands.iter().any(Command::adds),
             // A piece is a part of a large command, which the leader has checked as a whole.
             Piece { .. } => false,
+            Fleet(_) | DeviceReturn { .. } => false,
             NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => false,
             Scale(_)
             | ScaleToReplace { .. }
@@ -866,6 +880,7 @@ impl Command {
             Launch { parameters, .. } if !parameters.is_empty() => 4,
             AdminIssue { scope: Some(_), .. } => super::cluster::admin::AdminScope::KIND,
             TokenCreate { role: Role::Device, .. } => 14,
+            Fleet(_) | DeviceReturn { .. } => 14,
             TokenCreate { labels: Some(_), .. }
             | TokenCreate { key: Some(_), .. }
             | AdminIssue { .. } => 6,

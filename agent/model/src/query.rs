@@ -9,6 +9,7 @@ use super::{
         admin::Admins,
         authority::{NextCaKeys, RotationStage, TrustedCas},
         device_release,
+        fleet::{DeviceVolumes, FleetTrust, FleetView},
         node::{NodeRecord, Role, TaskUsers},
         token::{PresentedToken, TokenLabels, TokenRecord},
     },
@@ -94,6 +95,9 @@ pub enum Request {
     /// Whether a `Join` by this node with this token would succeed. Changes nothing and is never
     /// forwarded.
     Invited { token: PresentedToken, node: NodeId },
+    /// A device that has missed a change of the CA or of the cluster asks for a new certificate.
+    /// The caller has proved that it holds `public_key`.
+    Readmit { node: NodeId, public_key: Vec<u8>, volumes: DeviceVolumes },
     /// Whether the holder of this token may fetch a program. Never forwarded, and does not use up
     /// the token.
     Fetch { token: PresentedToken },
@@ -242,6 +246,7 @@ pub enum Query {
         limit: u32,
     },
     Tokens,
+    Fleet,
     Events {
         after: u64,
         limit: u32,
@@ -517,6 +522,8 @@ pub struct JoinAdmission {
     pub ca: Vec<u8>,
     pub managers: Vec<ManagerContact>,
     pub is_device: bool,
+    /// Set for a device, if the cluster has a fleet key.
+    pub fleet: Option<FleetTrust>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -531,6 +538,7 @@ pub enum QueryResult {
         more: bool,
     },
     Tokens(Vec<TokenRecord>),
+    Fleet(Box<FleetView>),
     Events(Vec<Event>),
     Member(MemberView),
     /// `None`: the cluster keeps no list of administrators yet, because its upgrade is not
@@ -636,6 +644,8 @@ pub struct RotationView {
     pub stage: RotationStage,
     /// Names of the nodes and machines that are not ready for the next stage.
     pub waits_for: Vec<String>,
+    /// Names of the devices that are not ready. The cluster does not wait for them.
+    pub devices_behind: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -8,7 +8,10 @@
 use super::{PkiError, new_key, pem};
 use disco_model::{
     base::{codec, codec::DecodeError},
-    cluster::authority::{CaCertificate, TrustedCas},
+    cluster::{
+        authority::{CaCertificate, TrustedCas},
+        fleet::DeviceRecord,
+    },
     io::Keyring,
 };
 use disco_os::{plain_file, process};
@@ -24,6 +27,7 @@ const CA: &str = "ca.crt";
 /// file's CA list.
 const VERSION: &str = "# version ";
 const KEYRING: &str = "keyring";
+const FLEET: &str = "fleet";
 const CA_KEY: &str = "ca.key";
 const TOKEN: &str = "token";
 /// Valid files are far smaller than this.
@@ -163,6 +167,19 @@ impl KeyFiles {
     pub fn keyring(&self) -> Result<Option<Keyring>, FilesError> {
         let Some(bytes) = self.read(KEYRING)? else { return Ok(None) };
         codec::decode(&bytes).map(Some).map_err(|error: DecodeError| self.damaged(KEYRING, error))
+    }
+
+    /// Reads what a device knows of the fleet key. `None`: the node has never got such a key.
+    ///
+    /// # Errors
+    /// The record is damaged, or the file cannot be read.
+    pub fn device_record(&self) -> Result<Option<DeviceRecord>, FilesError> {
+        let Some(bytes) = self.read(FLEET)? else { return Ok(None) };
+        codec::decode(&bytes).map(Some).map_err(|error: DecodeError| self.damaged(FLEET, error))
+    }
+
+    pub fn save_device_record(&self, record: &DeviceRecord) -> Result<(), FilesError> {
+        self.write(FLEET, &codec::encode(record), 0o644)
     }
 
     /// The error for a Raft member whose keyring file is missing.

@@ -315,6 +315,7 @@ fn both_cas_are_trusted_during_a_replacement_and_only_the_new_one_afterwards() {
         version,
         show_newest: version == 3,
         admins: None,
+        statements: None,
     };
     let gets_through = |from: &Arc<TlsTrust>, to: &Arc<TlsTrust>| {
         handshake(from.client_tls(itself(to)), to.server_tls()).is_ok()
@@ -445,6 +446,7 @@ fn an_admission_gives_the_same_bytes_from_every_manager() {
         ca: authority.certificate().to_vec(),
         managers: Vec::new(),
         is_device: false,
+        fleet: None,
     };
     let one = node(&authority, 1, wall_ms());
     let two = node(&authority, 2, wall_ms());

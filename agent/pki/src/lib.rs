@@ -20,6 +20,7 @@ mod check;
 mod csr;
 mod error;
 mod files;
+mod fleet;
 #[cfg(test)]
 mod handshakes;
 mod identity;
@@ -35,11 +36,12 @@ pub(crate) use ca::ca_cluster;
 pub use csr::{check_csr, new_csr, new_key, public_key};
 pub use error::PkiError;
 pub use files::{FilesError, ImageFiles, KeyFiles};
+pub use fleet::{FleetKey, accept_statement, vet_authorities};
 pub use identity::{Identity, Subject};
 pub use server_identity::{ExpectedServer, KnownManagers};
 pub use token::{BadToken, FetchToken, JoinToken, SignaturePurpose, TokenProof};
 pub use trust::TlsTrust;
-pub use verify::{CaDigest, joiner_tls};
+pub use verify::{CaDigest, joiner_tls, unverified_tls};
 
 use disco_model::base::ids::{AdminId, NodeId};
 use disco_os::wall_clock::wall_ms;

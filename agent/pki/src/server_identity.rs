@@ -19,6 +19,8 @@
 //! | a node that reports to a manager it knows | `drivers/peers/report.rs` | that node, by id and key |
 //! | a node that reports to a seed, or to a node that another node named | `drivers/peers/report.rs` | a manager |
 //! | a node that joins | `daemon/startup/join.rs`, `drivers/peers/join.rs` | a manager, by the CA whose digest is in the token |
+//! | a device that looks for a statement | `daemon/keys/fleet.rs` | any server, because the statement is signed |
+//! | a device that follows a statement | `daemon/keys/fleet.rs` | a manager, by the CA in the statement |
 //! | a launched machine that downloads the program, with curl | `agent/provider/src/aws/user_data.sh` | a manager, by the CA in its user data |
 //! | `discod links`, which calls the same process on another node | `agent/net/src/links/transport/carrier.rs` | that node, by id |
 //! | a node that reads a list of seeds, or asks the cloud | `agent/provider/src/seeds.rs`, `sigv4-ec2` | a server certified by a public web CA |

@@ -200,9 +200,9 @@ impl TlsTrust {
     /// this node. Then nothing has changed.
     pub fn learn(&self, authorities: &TrustedCas) -> Result<bool, PkiError> {
         let current = self.current()?;
-        // The cluster sends its list of administrators along with the CAs. Leave it out, because no
-        // certificate of this node depends on it.
-        let authorities = &TrustedCas { admins: None, ..authorities.clone() };
+        // The cluster sends its administrators and statements along with the CAs. Leave them out,
+        // because no certificate of this node depends on them.
+        let authorities = &TrustedCas { admins: None, statements: None, ..authorities.clone() };
 
         if authorities.trusted.is_empty()
             || authorities.version < current.trusted_cas.version

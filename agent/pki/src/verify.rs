@@ -34,6 +34,13 @@ pub fn joiner_tls(ca: CaDigest) -> Arc<ClientConfig> {
         .expect("this can only fail if a client key is given")
 }
 
+/// TLS settings that accept any server. They are only for fetching a statement of the fleet key,
+/// which is public and has a signature of its own.
+pub fn unverified_tls() -> Arc<ClientConfig> {
+    proto::client_config(None, Arc::new(AnyServer))
+        .expect("this can only fail if a client key is given")
+}
+
 impl TlsTrust {
     /// TLS settings for the listening sockets.
     pub fn server_tls(self: &Arc<TlsTrust>) -> Arc<ServerConfig> {
@@ -153,6 +160,9 @@ impl ByDigest {
     }
 }
 
+#[derive(Debug)]
+struct AnyServer;
+
 macro_rules! server_verifier {
     ($name:ident, |$self:ident, $leaf:ident, $chain:ident, $now:ident| $check:expr) => {
         impl ServerCertVerifier for $name {
@@ -194,4 +204,5 @@ macro_rules! server_verifier {
 }
 
 server_verifier!(Servers, |self, leaf, _chain, now| self.check(leaf, now));
+server_verifier!(AnyServer, |self, _leaf, _chain, _now| Ok::<(), PkiError>(()));
 server_verifier!(ByDigest, |self, leaf, chain, now| self.check(leaf, chain, now));

@@ -170,6 +170,12 @@ impl MainLoop {
                 self.api.release_news.note(address, orders);
                 self.api.last_orders.note();
             }
+            // No leader has answered. The cluster may have a new CA, or a successor.
+            Input::ReportAnswered { .. } => {
+                if let Some(fleet) = &self.keys.fleet {
+                    fleet.look_for_statement();
+                }
+            }
             // These tasks were started by the previous daemon. Each may have a Unix socket for the
             // key-value store and the daemon's other APIs (`key_sockets`), so reopen those sockets.
             Input::TasksFound { orders: tasks } => self.key_sockets.adopt(&self.api, tasks),

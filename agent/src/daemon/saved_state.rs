@@ -14,7 +14,10 @@ use disco_model::{
     query::ManagerAddress,
     services::task::NodeOrders,
 };
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
 
 pub(super) struct SavedState {
     files: Arc<Files>,
@@ -41,6 +44,27 @@ impl Files {
     }
 }
 
+/// Reads the saved state from a background job. Its methods block, and treat a file that cannot be
+/// read as empty.
+#[derive(Clone)]
+pub(super) struct SavedFiles(Arc<Files>);
+
+#[allow(clippy::disallowed_methods, reason = "reads in the disk queue")]
+impl SavedFiles {
+    pub(super) fn manager_addresses(&self) -> Vec<String> {
+        let managers = self.0.data_dir.managers().unwrap_or_default();
+        managers.into_iter().map(|manager| manager.address).collect()
+    }
+
+    /// The numbers of the volumes in the last orders, by their names. The newest task counts.
+    pub(super) fn volumes(&self) -> BTreeMap<String, u64> {
+        let orders = self.0.data_dir.assignment(&self.0.sealer).ok().flatten().unwrap_or_default();
+        let mounts = orders.tasks.iter().flat_map(|it| it.spec.stateful_mounts().zip(&it.volumes));
+        let named = mounts.filter(|(name, number)| !name.starts_with('/') && **number != 0);
+        named.map(|(name, number)| (name.to_owned(), *number)).collect()
+    }
+}
+
 impl SavedState {
     /// Loads the saved state. `key` is the node's own key, which encrypts the saved secrets.
     ///
@@ -59,6 +83,10 @@ impl SavedState {
         let files = Arc::new(Files { data_dir, sealer, unsaved_managers: Mutex::default() });
         let (disk, task_disk) = (store.queue(), store.task_queue());
         Ok(SavedState { files, identity, managers, disk, task_disk, replica })
+    }
+
+    pub(super) fn files(&self) -> SavedFiles {
+        SavedFiles(self.files.clone())
     }
 
     pub(super) fn identity(&self) -> &Identity {

@@ -155,6 +155,9 @@ impl Project {
         // Save the backup locally, so that a repeated restore uses the same one.
         self.save_chosen_backup()?;
 
+        if self.drill.is_some() && backup.state.devices().next().is_some() {
+            self.progress.line("a drill leaves out the devices, with their services and volumes");
+        }
         match &mut self.drill {
             // Isolate the trial cluster from the real one. `make_drill` turns host paths in the
             // backup into named volumes, and the drill keeps the returned list of volumes.

@@ -100,6 +100,10 @@ pub fn write(
             from: stage(&advance.from)?,
             force: advance.force,
         }),
+        Wire::Fleet(change) => {
+            let change = codec::decode(&change).map_err(|_| invalid("fleet", "malformed"))?;
+            WriteOp::Command(Command::Fleet(change))
+        }
         Wire::NodePrefer(prefer) => {
             WriteOp::NodePrefer { node: prefer.node, role: role(&prefer.role)? }
         }
@@ -262,6 +266,7 @@ pub fn query(request: v1::ReadRequest) -> Result<Query, Status> {
             Query::KvList { prefix: list.prefix, after: list.after, limit: list.limit }
         }
         Wire::Tokens(v1::TokenList {}) => Query::Tokens,
+        Wire::Fleet(v1::Done {}) => Query::Fleet,
         Wire::Events(events) => Query::Events { after: events.after, limit: events.limit },
         // The answering node's own Raft state.
         Wire::Member(v1::MemberQuery {}) => Query::Member,

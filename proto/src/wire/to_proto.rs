@@ -98,6 +98,7 @@ pub fn read_reply(index: u64, view: QueryResult) -> v1::ReadReply {
         // These results have no protobuf message, and are sent in the model's own encoding.
         // `Losses` forecasts what the loss of a node would mean.
         QueryResult::Losses(all) => Wire::Losses(disco_model::base::codec::encode(&all)),
+        QueryResult::Fleet(view) => Wire::Fleet(disco_model::base::codec::encode(&view)),
         QueryResult::Containers(all) => Wire::Containers(disco_model::base::codec::encode(&all)),
         QueryResult::VersionFiles(files) => Wire::VersionFiles(
             files.map(|files| projects::version_files(*files)).unwrap_or_default(),
@@ -368,6 +369,7 @@ pub fn status(view: StatusView) -> v1::Status {
         ca: view.rotation.map(|rotation| v1::CaStatus {
             stage: rotation.stage.as_str().into(),
             waits_for: rotation.waits_for,
+            devices_behind: rotation.devices_behind,
         }),
     }
 }

@@ -441,6 +441,8 @@ pub const WRONG_LOGINS_KEPT: usize = 1024;
 /// them may be volumes.
 pub const MOUNTS_MAX: usize = 64;
 pub const VOLUMES_PER_SERVICE_MAX: usize = 16;
+/// Maximum number of volumes that a device can name when it joins a restored cluster.
+pub const DEVICE_VOLUMES_NAMED_MAX: usize = 256;
 /// Maximum number of volumes of all projects together.
 pub const VOLUMES_MAX: usize = 2048;
 /// The range of a volume's `size`. At the smallest size, ext4 takes up a third of the volume for

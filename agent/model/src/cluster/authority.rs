@@ -7,7 +7,7 @@
 //! nodes can still connect when one is a step ahead of the other. A joining node or an
 //! administrator that knows only the old CA can connect until the stage `Showing` begins.
 
-use super::admin::AdminAccess;
+use super::{admin::AdminAccess, fleet::FleetStatement};
 use alloc::vec::Vec;
 use minicbor::{Decode, Encode};
 
@@ -69,6 +69,9 @@ pub struct TrustedCas {
     /// administrator's certificate is accepted.
     #[n(4)]
     pub admins: Option<AdminAccess>,
+    /// The fleet key's statements for the CAs in `trusted`. A device trusts no new CA without one.
+    #[n(5)]
+    pub statements: Option<Vec<FleetStatement>>,
 }
 
 /// The certificate of a CA, DER.

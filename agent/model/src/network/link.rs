@@ -127,6 +127,18 @@ pub struct RelayNode {
 }
 
 impl LinkTable {
+    /// Replaces the `host:port` at which this node calls `node`.
+    pub fn set_address(&mut self, node: NodeId, address: &str) {
+        let endpoints = self.targets.values_mut().flat_map(|target| &mut target.endpoints);
+        let of_endpoints = endpoints.filter(|it| it.node == node).map(|it| &mut it.address);
+        let of_relay = self.relay.as_mut().filter(|it| it.node == node).map(|it| &mut it.address);
+        let peer = self.network.as_mut().and_then(|network| network.peers.get_mut(&node));
+        let others = [of_relay, peer.map(|peer| &mut peer.at), self.calls.get_mut(&node)];
+        for stored in of_endpoints.chain(others.into_iter().flatten()) {
+            *stored = address.into();
+        }
+    }
+
     /// Returns the ports on which a link can reach the service `target`: those on which its tasks
     /// listen, possibly with repetitions. For a service outside the cluster, returns the port in
     /// its `host:port`.

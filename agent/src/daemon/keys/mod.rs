@@ -2,6 +2,11 @@
 //! members of the Raft group have a keyring. Each change updates both the files on disk and the TLS
 //! settings.
 
+mod fleet;
+
+pub(super) use fleet::{CatchUp, FleetMember};
+
+use super::data_dir::DataDirError;
 use crate::drivers::{api::Api, inbox::ReplicaHandle, store::DiskQueue};
 use disco_model::{
     base::error_chain::with_causes,
@@ -26,6 +31,8 @@ const SPREAD: Duration = Duration::from_secs(2);
 pub(super) enum KeysError {
     #[error(transparent)]
     File(#[from] FilesError),
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
     #[error("the keyring does not belong to this cluster")]
     Keyring(#[source] PkiError),
     #[error(transparent)]
@@ -44,15 +51,17 @@ pub(super) enum KeysError {
 pub(super) struct Keys {
     pub files: KeyFiles,
     pub trust: Arc<TlsTrust>,
+    /// Set on a device.
+    pub fleet: Option<FleetMember>,
     /// Wakes the renewal loop when the certificate may need to be renewed.
     due: async_channel::Sender<()>,
     heard_due: async_channel::Receiver<()>,
 }
 
 impl Keys {
-    pub(super) fn new(files: KeyFiles, trust: Arc<TlsTrust>) -> Keys {
+    pub(super) fn new(files: KeyFiles, trust: Arc<TlsTrust>, fleet: Option<FleetMember>) -> Keys {
         let (due, heard_due) = async_channel::bounded(1);
-        Keys { files, trust, due, heard_due }
+        Keys { files, trust, fleet, due, heard_due }
     }
 
     /// Uses `keyring`, the cluster's secret keys, from now on, and queues its write to disk. `None`
@@ -89,7 +98,18 @@ impl Keys {
         disk: &DiskQueue,
         replica: &ReplicaHandle,
     ) {
-        match self.trust.learn(authorities) {
+        let learned = match &self.fleet {
+            None => self.trust.learn(authorities),
+            Some(fleet) => {
+                let Some(vetted) = fleet.vet(authorities, self, disk, replica) else { return };
+                self.trust.learn(&vetted).or_else(|_| {
+                    // The rotation has not waited for this device.
+                    fleet.look_for_statement();
+                    Ok(false)
+                })
+            }
+        };
+        match learned {
             // The list of CAs has not changed.
             Ok(false) => {}
             Ok(true) => {

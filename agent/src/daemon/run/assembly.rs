@@ -10,7 +10,7 @@ use crate::{
         clock::Clock,
         config::{Config, ProviderConfig},
         data_dir::{DataDir, Identity},
-        keys::{Keys, KeysError},
+        keys::{CatchUp, FleetMember, Keys, KeysError},
         load_shedding,
         main_loop::{LoopExit, MainLoop},
         memory_meter::MemoryMeter,
@@ -103,7 +103,8 @@ pub(super) fn start_node(
     program: Program,
 ) -> Result<RunningNode, RunError> {
     let files = KeyFiles::new(data_dir.path());
-    let keys = Keys::new(files.clone(), TlsTrust::new());
+    let fleet = FleetMember::open(&files, &data_dir, &mut identity)?;
+    let keys = Keys::new(files.clone(), TlsTrust::new(), fleet);
     let key = files.key()?;
     let (certificates, trusted_cas) = files.all_certificates()?;
     let unusable = |error| RunError::Certificate(data_dir.path().display().to_string(), error);
@@ -143,11 +144,17 @@ pub(super) fn start_node(
         handle.clone(),
         Box::new(move |expected| trust.client_tls(expected)),
     );
+    if identity.is_device {
+        peers.keep_to_enrolled_route();
+    }
     let callers =
         CallerVerifier::new(identity.cluster, keys.trust.clone(), syscall::effective_uid());
     let images = open_images(&config, &data_dir, &identity, &handle, &peers)?;
+    // The runner knows a device by the cluster that has enrolled it, also after a take-over.
+    let cluster = keys.fleet.as_ref().map_or(identity.cluster, FleetMember::first_cluster);
+    let enrolled = Identity { cluster, ..identity.clone() };
     let runtime =
-        runtime(&data_dir, &identity, &advertised, &config, images.clone(), &spawner, &handle)?;
+        runtime(&data_dir, &enrolled, &advertised, &config, images.clone(), &spawner, &handle)?;
     let process_setup = links::ProcessSetup {
         node: identity.node,
         host: host_of(&advertised),
@@ -283,6 +290,20 @@ pub(super) fn start_node(
     let requests = RequestStore { ingress: ingress.clone(), logs: runtime.logs.clone() };
     spawner.0.spawn(requests.clone().run(spawner.clone())).detach();
     handle.report(Input::CertificateStatus(keys.trust.certificate_status()));
+    if let Some(member) = keys.fleet.clone() {
+        let catch_up = CatchUp {
+            member,
+            keys: keys.clone(),
+            api: api.clone(),
+            disk: disk.clone(),
+            programs: program.store.clone(),
+            runner: runtime.runner.clone(),
+            saved: saved.files(),
+            seeds: config.seeds.clone(),
+            key,
+        };
+        spawner.0.spawn(catch_up.run()).detach();
+    }
     let background = [
         spawner.0.spawn(address::follow(
             config.clone(),

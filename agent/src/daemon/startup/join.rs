@@ -22,9 +22,13 @@ use crate::{
     },
 };
 use disco_core::logic::formation::SeedSearchResult;
-use disco_model::base::{
-    ids::{ClusterId, NodeId},
-    limits::SEEDS_MAX,
+use disco_model::{
+    base::{
+        codec,
+        ids::{ClusterId, NodeId},
+        limits::SEEDS_MAX,
+    },
+    cluster::fleet::DeviceRecord,
 };
 use disco_pki::{FilesError, JoinToken, KeyFiles, PkiError};
 use proto::Spawner;
@@ -239,6 +243,14 @@ impl<'a> JoinApplicant<'a> {
         let token = self.token.as_ref().expect("no manager admits a node without a token");
         let cluster = check(seed, &admitted, token, self.node, &self.key)?;
         self.files.save_certificates(&admitted.certificate, &admitted.ca)?;
+        if !admitted.fleet.is_empty() {
+            let trust = codec::decode(&admitted.fleet).map_err(|error| JoinError::BadReply {
+                address: seed.to_owned(),
+                why: format!("its fleet key cannot be read: {error}"),
+            })?;
+            let record = DeviceRecord { trust, first_cluster: cluster, readmission: None };
+            self.files.save_device_record(&record)?;
+        }
         self.data_dir.save_managers(&admitted.managers)?;
         let name = self.join_request.name.clone();
         let identity = Identity {

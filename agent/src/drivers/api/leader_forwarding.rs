@@ -195,6 +195,7 @@ impl Api {
             },
             // Register a new administrator's key.
             Wire::AdminIssue(issue) => admins::question(issue, sender)?,
+            Wire::Readmit(request) => super::services::fleet::question(request)?,
             // A new node wants to join. `joining` verifies and decodes its request.
             Wire::Join(v1::JoinForward { request, session }) => {
                 let request =
@@ -329,7 +330,9 @@ fn may_have_had_effects(request: &Wire, status: &Status) -> bool {
 /// carry it out. Reads and joins are safe to repeat, and the state recognises repeated writes.
 fn may_be_repeated(request: &Wire) -> bool {
     match request {
-        Wire::Read(_) | Wire::Join(_) | Wire::Write(_) | Wire::AdminIssue(_) => true,
+        Wire::Read(_) | Wire::Join(_) | Wire::Readmit(_) | Wire::Write(_) | Wire::AdminIssue(_) => {
+            true
+        }
         Wire::Plan(_) | Wire::Eval(_) => false,
     }
 }

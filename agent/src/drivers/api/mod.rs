@@ -189,6 +189,7 @@ impl Api {
             })
             .disco(Arc::new(disco::DiscoService(self.clone())))
             .join(Arc::new(join::JoinService(self.clone())))
+            .fleet(Arc::new(services::fleet::FleetService(self.clone())))
             .peer(Arc::new(peer::PeerService(self.clone())))
             .device_upgrade(Arc::new(DeviceUpgradeService(self.clone())))
             .plain(artifact::PATH, move |request| artifact::serve(api.clone(), request))

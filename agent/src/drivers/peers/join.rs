@@ -37,6 +37,8 @@ pub struct JoinAccepted {
     pub ca: Vec<u8>,
     pub managers: Vec<ManagerAddress>,
     pub is_device: bool,
+    /// CBOR of a device's `FleetTrust`. Empty if there is none.
+    pub fleet: Vec<u8>,
 }
 
 pub enum Answer {
@@ -118,6 +120,7 @@ fn admitted(reply: v1::JoinReply) -> JoinAccepted {
         ca: reply.ca,
         managers,
         is_device: reply.is_device,
+        fleet: reply.fleet,
     }
 }
 

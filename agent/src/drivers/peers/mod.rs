@@ -6,6 +6,7 @@
 //! orders run in the background, and report any result to it as an `Input`.
 
 mod callbacks;
+mod enrolled_route;
 mod images;
 pub mod join;
 mod link;
@@ -83,6 +84,8 @@ struct PeersState {
     last_reply: LastReply<ReportTarget>,
     detour: Mutex<Option<report::SeedFallback>>,
     seeds: Mutex<seeds::ResolvedSeeds>,
+    /// Set only on a device.
+    route: Mutex<Option<enrolled_route::EnrolledRoute>>,
     /// Set once we have logged that a seed does not know this node.
     has_logged_unknown_node: AtomicBool,
     callbacks: callbacks::CallbackStreams,
@@ -104,6 +107,7 @@ impl Peers {
             last_reply: LastReply::default(),
             detour: Mutex::default(),
             seeds: Mutex::default(),
+            route: Mutex::default(),
             has_logged_unknown_node: AtomicBool::new(false),
             callbacks: Default::default(),
             standby: Mutex::default(),
@@ -116,7 +120,8 @@ impl Peers {
     /// rejoin without an administrator's help.
     fn note_rejected(&self, rejected: bool, reason: &str) {
         let was_rejected = self.0.has_logged_rejection.swap(rejected, Ordering::Relaxed);
-        if rejected && !was_rejected {
+        // A device catches up by itself.
+        if rejected && !was_rejected && self.enrolled_route().is_none() {
             log::warn!(
                 "this node and the other nodes do not accept each other's certificates: {reason}. If \
                  the certificate authority was replaced while this node was down, remove the node \

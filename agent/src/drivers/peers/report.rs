@@ -1,7 +1,7 @@
 //! Sends this node's regular report, and learns from the answer which node is the leader and which
 //! nodes are managers.
 
-use super::{Peers, visit::ReportTarget};
+use super::{Peers, enrolled_route::prefer_seeds, visit::ReportTarget};
 use disco_model::{
     base::ids::NodeId,
     cluster::authority::TrustedCas,
@@ -45,9 +45,11 @@ const DETOUR_FOR: Duration = Duration::from_secs(10);
 pub(super) async fn send(
     peers: &Peers,
     report: &NodeReport,
-    try_in_order: Vec<ManagerAddress>,
+    mut try_in_order: Vec<ManagerAddress>,
     others: Vec<ManagerAddress>,
 ) -> Input {
+    let route = peers.enrolled_route();
+    try_in_order.splice(..0, route.iter().filter_map(|route| route.working.clone()));
     let managers: Vec<NodeId> = try_in_order.iter().filter_map(|target| target.node).collect();
     // A device first tries where the leader last answered, which may not be its advertised address.
     let last_leader =
@@ -63,13 +65,21 @@ pub(super) async fn send(
 
     while let Some(target) = search.next_target(peers).await {
         let known = target.node.is_some_and(|node| managers.contains(&node));
+        // A device's tables contain the address that works, so another address needs new tables.
+        if route.as_ref().is_some_and(|route| route.working.as_ref() != Some(&target)) {
+            search.report.tables_edition = None;
+        }
         match ask(peers, &search.report, &ReportTarget { way: target.clone(), known }).await {
             Ok(answer) => {
-                if let Some(answer) = search.accept_or_follow(&target, answer) {
+                if let Some(mut answer) = search.accept_or_follow(&target, answer) {
                     // The certificates work, so reset the warning about rejected ones.
                     peers.note_rejected(false, "");
+                    peers.follow_enrolled_route(&target, &mut answer);
                     remember_working_address(peers, &search.report, target, &answer);
                     return answer;
+                }
+                if route.is_some() {
+                    prefer_seeds(&mut search.pending, &target);
                 }
             }
             // Accept this answer from a seed address too, because the server there has proved that

@@ -43,6 +43,9 @@ pub enum NodeCommand {
         to: Option<String>,
         yes: bool,
     },
+    TakeOver {
+        yes: bool,
+    },
     /// `drain --volumes`. `to`: the node for the volumes.
     Retire {
         node: String,
@@ -321,6 +324,18 @@ A device is removed at once, even if it has volumes. Their backups stay for `dis
         parse: |w| Ok(Command::Node(NodeCommand::Rm { node: w.required(0), abandoned: w.values("abandon").to_vec(), yes: w.switch("yes") })),
     },
     Spec {
+        words: &["node", "take-over"],
+        operands: &[],
+        flags: &[YES],
+        summary: "let the devices join a restored cluster",
+        about: "Run this after `disco restore`. It signs a statement with the fleet key, which needs the passphrase of `disco backup`.
+Without a terminal, the command reads the passphrase from standard input.
+
+Each device joins as soon as the name or address of its enrolment leads to this cluster, and keeps its own data. The command does
+not wait for that. In a cloud, it first asks to open port 5080.",
+        parse: |w| Ok(Command::Node(NodeCommand::TakeOver { yes: w.switch("yes") })),
+    },
+    Spec {
         words: &["recover"],
         operands: &[],
         flags: &[valued(
@@ -426,6 +441,9 @@ stolen.
 
 Every node and the current folder get new certificates before the cluster stops trusting the old authority. Existing join tokens
 become invalid, and other administrators need new certificates from `disco ca issue`.
+
+The command does not wait for absent devices, which catch up when they return. In a cluster with devices, it needs the passphrase of
+`disco backup`, unless this folder has the fleet key.
 
 If the command is interrupted, run it again to complete the replacement.",
         parse: |w| {

@@ -4,13 +4,17 @@
 //! This process derives a key from the passphrase, and never sends the passphrase itself. The
 //! cluster stores the key as a secret, and uses it to encrypt all later backups.
 
+use super::ca::fleet_key;
 use crate::{
     cluster::{
         client::{CallError, Client},
         status_watch::StatusWatch,
     },
     commands::{projects::secret, session::ClusterSession},
-    folder::files::{read_whole, replace_file},
+    folder::{
+        context::Context,
+        files::{read_whole, replace_file},
+    },
     terminal::{
         message::{Exit, Failure, FailureContext as _},
         out::Out,
@@ -71,7 +75,8 @@ pub async fn run(mut session: ClusterSession, file: Option<&str>) -> Result<Exit
     }
     let passphrase = new_passphrase(session.out).await?;
     confirm_change(&mut session.client, session.out, &passphrase).await?;
-    let (_, reply) = set_passphrase(&mut session.client, session.out, passphrase).await?;
+    let (_, reply) =
+        set_passphrase(&mut session.client, &session.context, session.out, passphrase).await?;
     until_stored(&mut session.client, session.out).await.map_err(|failure| {
         failure.hint("the passphrase is set, and the cluster tries again every minute")
     })?;
@@ -81,7 +86,11 @@ pub async fn run(mut session: ClusterSession, file: Option<&str>) -> Result<Exit
 /// If the cluster has a backup destination but no passphrase, asks for a passphrase on a terminal,
 /// and warns if none gets set. Call this after an administrator has set a backup destination.
 /// Volumes are also backed up without a passphrase, so nothing here is an error.
-pub(in crate::commands) async fn offer_passphrase(client: &mut Client, out: Out) {
+pub(in crate::commands) async fn offer_passphrase(
+    client: &mut Client,
+    context: &Context,
+    out: Out,
+) {
     let status = client.status(false).await;
     if !status.is_ok_and(|status| status.cluster_backup == UploadState::NoPassphrase.as_str()) {
         return;
@@ -91,7 +100,7 @@ pub(in crate::commands) async fn offer_passphrase(client: &mut Client, out: Out)
             "to restore these backups without this cluster, you need a passphrase; press Ctrl-D to \
              set it later",
         );
-        let set = async { set_passphrase(client, out, new_passphrase(out).await?).await };
+        let set = async { set_passphrase(client, context, out, new_passphrase(out).await?).await };
         match set.await {
             Ok(_) => return out.say(KEEP_PASSPHRASE_ADVICE),
             Err(failure) => out.say(format!("no passphrase is set: {}", failure.what())),
@@ -142,6 +151,7 @@ async fn confirm_change(client: &mut Client, out: Out, passphrase: &[u8]) -> Res
 /// backups from now on. Returns the key and the cluster's reply to the write.
 async fn set_passphrase(
     client: &mut Client,
+    context: &Context,
     out: Out,
     passphrase: Vec<u8>,
 ) -> Result<(Key, v1::WriteReply), Failure> {
@@ -152,6 +162,9 @@ async fn set_passphrase(
     let has_uploads = [UploadState::Stored, UploadState::Pending, UploadState::Failed]
         .into_iter()
         .any(|state| status.cluster_backup == state.as_str());
+
+    // This comes first, so that each backup with the new passphrase has the fleet key with it too.
+    fleet_key::store(client, context, out, &passphrase).await?;
 
     // Deriving the key with scrypt takes about a second, so it runs on another thread.
     let scrypt_cost = age::WORK;
@@ -240,7 +253,7 @@ async fn write_file(mut session: ClusterSession, file: &str) -> Result<Exit, Fai
     // Set the passphrase, and download a backup that is encrypted with it.
     confirm_change(&mut session.client, session.out, &passphrase).await?;
     let (key, v1::WriteReply { index, .. }) =
-        set_passphrase(&mut session.client, session.out, passphrase).await?;
+        set_passphrase(&mut session.client, &session.context, session.out, passphrase).await?;
     let what = format!("{what}; the nightly backups have the new passphrase already");
     // `index` is the Raft log index of the write that has set the passphrase.
     let mut pieces = session.client.backup(index).await.context(&what)?;

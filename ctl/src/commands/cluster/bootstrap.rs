@@ -43,8 +43,9 @@ pub async fn run(
     let is_new = project.context.pushed()?.is_none();
     // Run client.js to create the machines. The argument `true` also deploys cluster.js.
     let mut project = run_scripts(project, true).await?;
+    let context = project.context.clone();
     if is_new && let Some(client) = project.client()? {
-        super::backup_file::offer_passphrase(client, out).await;
+        super::backup_file::offer_passphrase(client, &context, out).await;
     }
     let exit = show(&mut project).await?;
 

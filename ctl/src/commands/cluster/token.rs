@@ -1,5 +1,6 @@
 //! `disco token create | ls | rotate | revoke`: the tokens with which machines join the cluster.
 
+use super::ca::fleet_key;
 use crate::{
     args::table::TokenCommand,
     cluster::client::{CallError, Client, ManagerList, mismatched},
@@ -50,6 +51,7 @@ async fn create(
     if role == Role::Device {
         let status = session.client.status(false).await.context(what)?;
         provider::open_to_devices(&session.context, session.out, yes, &status).await?;
+        fleet_key::ensure(&mut session).await.map_err(|failure| failure.inside(what))?;
         server = Some(server_for_devices(&status));
     }
     let open_labels = Vec::from_iter(labels.iter().filter(|it| !it.contains('=')).cloned());

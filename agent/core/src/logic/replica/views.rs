@@ -67,6 +67,7 @@ impl Replica {
                 keys_view(project, prefix, after, *limit, &self.state)
             }
             Query::Tokens => QueryResult::Tokens(self.state.tokens.values().cloned().collect()),
+            Query::Fleet => QueryResult::Fleet(Box::new(self.state.fleet_view())),
             Query::Events { after, limit } => events_view(*after, *limit, &self.state),
             Query::Member => {
                 QueryResult::Member(member_view(&self.state, &self.raft, &self.applied))
@@ -156,6 +157,7 @@ impl Replica {
         status.notes.extend(self.script.lost_call_notes());
         status.notes.extend(self.state.sharing_notes());
         status.notes.extend(self.backup_note());
+        status.notes.extend(self.state.fleet_notes());
         status.notes.extend(self.with_plan_input(plan::backup_notes).unwrap_or_default());
         if let Some(leading) = &self.leading {
             status.notes.extend(leading.observed.conditions.image_notes(&self.state));
@@ -332,6 +334,7 @@ impl Replica {
             rotation: self.state.rotation.as_ref().map(|r| RotationView {
                 stage: r.stage,
                 waits_for: self.state.not_ready_for_next_ca_stage(),
+                devices_behind: self.state.behind_in_ca_rotation(self.state.devices()),
             }),
         }
     }

@@ -256,6 +256,8 @@ impl State {
             Command::NodePrefer { node, role } => self.node_prefer(node, role),
             Command::NodeSet { node, name, labels } => self.node_set(node, name, labels),
             Command::MinNodes { below, live } => self.min_nodes(below, live),
+            Command::Fleet(change) => self.change_fleet(change),
+            Command::DeviceReturn { node, volumes } => self.device_return(node, volumes),
             Command::CaIntroduce(ca) => self.begin_ca_rotation(ca),
             Command::CaAdvance { from, force } => self.advance_ca_rotation(from, force),
             Command::NodeCertificateStatus { node, certificate_status } => {

@@ -233,6 +233,9 @@ pub struct State {
     /// The programs that devices must run (kind 14); `None` until the first `disco upgrade`.
     #[n(95)]
     pub device_release: Option<Box<disco_model::cluster::device_release::DeviceRelease>>,
+    /// The fleet key, with which devices check a new CA or cluster (kind 14).
+    #[n(140)]
+    pub fleet: Option<Box<disco_model::cluster::fleet::FleetRecord>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -14,6 +14,7 @@ use disco_model::{
         admin::{AdminScope, CertificateRequester, PublicKey},
         authority::{CertificateStatus, RotationStage},
         condition::DiskCleanupStep,
+        fleet::{DeviceVolumes, FleetChange},
         node::{MachineBoot, NodeState, Role},
         settings::{BelowMin, SettingsChange},
         token::{JoinCredential, TokenKey},
@@ -130,6 +131,8 @@ samples! {
         node: NodeId(2),
         certificate_status: CertificateStatus { newest_trusted_ca: 1, newest_signing_ca: 2, server_ca: 3 },
     }],
+    Fleet: [Command::Fleet(fleet_key())],
+    DeviceReturn: [Command::DeviceReturn { node: NodeId(1), volumes: DeviceVolumes { used: [("buffer@*".into(), 1)].into(), unused: [("old".into(), 2)].into() } }],
     KindsAllow: [Command::KindsAllow(6)],
     StateCheck: [Command::StateCheck],
     DnsName: [Command::DnsName { name: "example.org".into(), is_set: true }],
@@ -1013,6 +1016,10 @@ fn late_step(step: LateStep) -> Command {
 
 fn rolled(roll: Rollout) -> Command {
     Command::RolloutEnded { service: "web".into(), version: 1, roll }
+}
+
+fn fleet_key() -> FleetChange {
+    FleetChange::Key { key: PublicKey(vec![5; 32]), sealed_key: Some(vec![6; 4].into()) }
 }
 
 fn ca_advance(from: RotationStage) -> Command {

@@ -3,6 +3,7 @@
 mod absence;
 mod backups;
 mod contact;
+mod fleet_key;
 mod guard;
 mod images;
 mod names;

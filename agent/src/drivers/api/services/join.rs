@@ -14,7 +14,10 @@ use crate::drivers::api::{
     throttle::{REFUSAL_DELAY, source_of},
 };
 use disco_model::{
-    base::limits::{ADDRESS_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX},
+    base::{
+        codec,
+        limits::{ADDRESS_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX},
+    },
     cluster::token::{PresentedToken, TokenKey},
     command::JoiningNode,
     query::{Answer, JoinAdmission, Principal, Request as Ask},
@@ -199,6 +202,7 @@ impl Api {
             ca: admission.ca,
             peers: to_proto::peers(admission.managers),
             is_device: admission.is_device,
+            fleet: admission.fleet.as_ref().map(codec::encode).unwrap_or_default(),
         })
     }
 }

@@ -3,6 +3,9 @@
 //! This file also implements `disco ca rotate`, which replaces the cluster's certificate authority
 //! (CA) while everything keeps running.
 
+pub(super) mod devices;
+pub(super) mod fleet_key;
+
 use super::{admins, connect};
 use crate::{
     args::table::CaCommand,
@@ -14,6 +17,7 @@ use crate::{
         prompt::ask,
     },
 };
+use devices::DeviceRotation;
 use proto::{
     Spawner,
     states::NodeState,
@@ -76,22 +80,27 @@ async fn rotate(
 ) -> Result<Exit, Failure> {
     let status = session.client.status(false).await.context(CANNOT_ROTATE)?;
 
-    // `status.ca` describes the rotation in progress. If there is none, start one.
-    if status.ca.is_none() {
-        if folder_trusts_two_cas(&session)? {
-            // This folder trusts both an old and a new CA. So the cluster has finished a rotation,
-            // but the command was interrupted before it updated the folder. Renewing the folder's
-            // certificate drops the old CA. Do only that; the user can run the command again if
-            // they want a second rotation.
-            renew_folder_certificate(&mut session, spawner).await?;
-            let done = "the previous replacement is complete, and this folder now trusts only the \
+    // `status.ca` describes the rotation in progress.
+    if status.ca.is_none() && folder_trusts_two_cas(&session)? {
+        // This folder trusts both an old and a new CA. So the cluster has finished a rotation,
+        // but the command was interrupted before it updated the folder. Renewing the folder's
+        // certificate drops the old CA. Do only that; the user can run the command again if
+        // they want a second rotation.
+        renew_folder_certificate(&mut session, spawner).await?;
+        let done = "the previous replacement is complete, and this folder now trusts only the \
                         new authority";
-            return session.changed(
-                &v1::WriteReply::default(),
-                format!("{done}; run the command again to replace that authority too"),
-            );
-        }
+        return session.changed(
+            &v1::WriteReply::default(),
+            format!("{done}; run the command again to replace that authority too"),
+        );
+    }
 
+    let progress = Progress::new(session.out);
+    let mut devices = DeviceRotation::prepare(&mut session, &status).await?;
+    if status.ca.is_none() {
+        if let Some(effect) = devices.effect_on_cards() {
+            progress.line(effect);
+        }
         let question = format!(
             "Replace the certificate authority of cluster {}? Existing join tokens become invalid.",
             status.cluster
@@ -102,11 +111,12 @@ async fn rotate(
         session.client.write(Op::CaRotate(v1::CaRotate {})).await.context(CANNOT_ROTATE)?;
     }
 
-    let progress = Progress::new(session.out);
     progress.line("every manager has the new keys");
+    devices.sign(&mut session).await?;
 
     // Take the cluster through the remaining stages. `index` is the last step's Raft log index.
-    let index = run_remaining_stages(&mut session, spawner, &progress, wait).await?;
+    let index = run_remaining_stages(&mut session, spawner, &progress, wait, &mut devices).await?;
+    devices.report(&progress);
 
     // Renew this folder's certificate once more. The new CA is the only one now, so the folder
     // stops trusting the old one.
@@ -148,6 +158,7 @@ async fn run_remaining_stages(
     spawner: &Spawner,
     progress: &Progress,
     mut wait: Wait,
+    devices: &mut DeviceRotation,
 ) -> Result<u64, Failure> {
     let mut stage_start = Instant::now();
     let mut last_printed = String::new();
@@ -160,6 +171,9 @@ async fn run_remaining_stages(
         // `status.ca` is the rotation in progress. `waits_for` lists the nodes that have not
         // completed its current stage.
         let Some(change) = status.ca.clone() else { return Ok(index) };
+        if devices.is_awaited(status, stage_start.elapsed()) {
+            continue;
+        }
         let pending_names = change.waits_for.join(", ");
 
         // The wait is over if the time limit has passed, or if all these nodes were skipped before.
@@ -177,14 +191,17 @@ async fn run_remaining_stages(
                 progress.line(format!("continuing without {pending_names}"));
                 wait.left_behind.extend(change.waits_for.iter().cloned());
             }
+            devices.end_stage(&change);
+            let every =
+                if change.devices_behind.is_empty() { "every node" } else { "every server" };
             match change.stage.as_str() {
-                "introduced" => progress.line("every node trusts the new authority"),
+                "introduced" => progress.line(format!("{every} trusts the new authority")),
                 "certifying" => {
                     // Renew this folder's certificate too, while the old CA is still trusted.
                     renew_folder_certificate(session, spawner).await?;
-                    progress.line("every node has a new certificate, and so has this folder");
+                    progress.line(format!("{every} has a new certificate, and so has this folder"));
                 }
-                _ => progress.line("every node uses its new certificate"),
+                _ => progress.line(format!("{every} uses its new certificate")),
             }
 
             let advance = v1::CaAdvance { from: change.stage, force: !pending_names.is_empty() };

@@ -245,8 +245,9 @@ impl Source {
         backup_file::warn(out, &self.backup);
         // Warn of each volume whose repository this machine has not found. The nodes will still try
         // its recorded location.
-        for (name, _) in self.backup.state.volumes() {
+        for (name, volume) in self.backup.state.volumes() {
             if let Some(repository) = self.backup.source_of(name)
+                && !self.backup.state.is_on_device(volume)
                 && repository.found_at.is_none()
                 && let Some(place) = repository.external_storage()
             {
@@ -342,8 +343,15 @@ impl Source {
                     Unreadable::Passphrase => "it has another passphrase".to_owned(),
                     other => other.to_string(),
                 };
+                let devices = match self.backup.state.devices().next() {
+                    Some(_) => {
+                        "; so the list of devices may lack new ones, and have removed ones: check \
+                         `disco node ls` before you take them over"
+                    }
+                    None => "",
+                };
                 return self.warnings.push(format!(
-                    "the cluster backup at the backup destination may be newer, but {reason}"
+                    "the cluster backup at the backup destination may be newer, but {reason}{devices}"
                 ));
             }
         };
@@ -393,6 +401,7 @@ impl Source {
             self.warnings.push(format!(
                 "{text}: only {used} is used; `disco restore PLACE` restores all of it"
             ));
+            self.backup.adopt_devices_of(&newer.backup);
             self.backup.adopt_volume_backups_of(&newer.backup);
             // Services whose image was updated in between will run the old image on new data.
             self.services_with_newer_data.extend(updated);

@@ -8,14 +8,14 @@ pub(super) mod drill;
 pub(in crate::commands) mod missing;
 mod volumes;
 
-use super::bootstrap;
+use super::{bootstrap, ca::fleet_key};
 use crate::{
     cluster::{client::Client, rollout},
     project::{Project, disks, ports},
     terminal::{
         message::{Exit, Failure, FailureContext as _},
         progress::Progress,
-        text::plain,
+        text::{counted, plain},
     },
 };
 use disco_core::logic::state::State;
@@ -48,7 +48,7 @@ pub(super) async fn finish(
 
     // Ask whether services may start without the data that has no backup.
     missing::ask_to_start_without_data(&mut project).await?;
-    let started = until_started(project.cluster_client()?, progress).await;
+    let started = until_started(project.cluster_client()?, backup_state, progress).await;
 
     // Report all failures together.
     let status = project.cluster_client()?.status(false).await.context(CANNOT)?;
@@ -71,6 +71,16 @@ pub(super) async fn finish(
     };
     // This comes last, so that it is not lost among the lines about the transfers.
     volumes::warn_of_old_disks(backup_state, progress);
+    if backup_state.devices().next().is_some() {
+        let fleet = fleet_key::view(project.cluster_client()?).await?;
+        if fleet.awaits_take_over {
+            progress.line(format!(
+                "nothing was restored onto the {}: to let them join with their own data, run `disco \
+                 node take-over`, and point the name of their server at this cluster",
+                counted(fleet.devices, "device")
+            ));
+        }
+    }
     outcome
 }
 
@@ -91,15 +101,21 @@ fn permit_cloud_disks(project: &mut Project, backup_state: &State, status: &v1::
     }
 }
 
-/// Waits for the restored services to start, except for those that are known to be unable to.
-async fn until_started(client: &mut Client, progress: Progress) -> Result<(), Failure> {
+/// Waits for the restored services to start, except for those that are known to be unable to, and
+/// those of devices.
+async fn until_started(
+    client: &mut Client,
+    backup_state: &State,
+    progress: Progress,
+) -> Result<(), Failure> {
     use Reason::{Drill, ImageMissing, NodesMissing, PathMissing, VolumeMissing};
     let status = client.status(false).await.context(CANNOT)?;
     let mut names = Vec::new();
     for service in &status.services {
         // Skip the temporary services of one-off runs, such as `disco run` creates.
         let is_one_off = service_of_one_off(&service.name).is_some();
-        if is_one_off {
+        let record = backup_state.services.get(&service.name);
+        if is_one_off || record.is_some_and(|record| backup_state.is_for_devices(record)) {
             continue;
         }
         // `roll` is the state of the service's rolling update. `Stopped` means that it has failed.

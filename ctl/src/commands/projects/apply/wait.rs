@@ -251,7 +251,7 @@ impl Sent {
         retry_binding_ports(session, self.planner(), &status).await?;
         retry_certificates(&mut session.client, project, &status).await?;
         if !is_rollback && self.names_place() {
-            backup_file::offer_passphrase(&mut session.client, session.out).await;
+            backup_file::offer_passphrase(&mut session.client, &session.context, session.out).await;
         }
 
         let wait = Wait { version: Some((project, index)), ..self.awaited(options, &status) };

@@ -24,7 +24,6 @@ use disco_model::{
         limits::{COPIES_KEPT_MS, COPY_OFTEN_MS, EVENT_TEXT_BYTES_MAX},
     },
     io::{Effect, LogLevel},
-    machines::node_image::is_volunteer,
     problem::Problem,
     projects::{
         project::ProjectName,
@@ -399,8 +398,9 @@ fn mix(mark: u64, part: u64) -> u64 {
 }
 
 /// Returns a hash of the data that a restore cannot do without: secrets, deployed versions, pushed
-/// images, and the volume backups in buckets and folders, except frequent scheduled ones. When it
-/// changes, the cluster backup is uploaded again almost at once.
+/// images, the list of devices with their fleet key, and the volume backups in buckets and folders,
+/// except frequent scheduled ones. When it changes, the cluster backup is uploaded again almost at
+/// once.
 fn urgent_data_hash(state: &State) -> u64 {
     // A repository stores the backups of one volume. Only those in a bucket or folder count, and
     // not those in a node's data dir.
@@ -419,14 +419,20 @@ fn urgent_data_hash(state: &State) -> u64 {
     // `applied` is the version of a project's script that is deployed.
     let deployed_versions =
         state.projects().filter_map(|project| Some(state.script_of(project)?.applied));
-    backup_times.chain(secret_change_times).chain(deployed_versions).fold(images_hash(state), mix)
+    let devices = state.devices().map(|device| device.id.0);
+    let fleet = state.fleet.iter().map(|fleet| {
+        codec::fingerprint(&codec::encode(&(&fleet.key, &fleet.sealed_key, fleet.number)))
+    });
+    let all = backup_times.chain(secret_change_times).chain(deployed_versions);
+    all.chain(devices).chain(fleet).fold(images_hash(state), mix)
 }
 
 /// Returns a hash that tells when the cluster backup needs a routine upload. Such an upload may
 /// wait, unlike the one after an important change such as a new secret.
 ///
-/// The hash covers the current date, the times of the volume backups, the set of volumes, and the
-/// versions of the services. So it changes at least once a day.
+/// The hash covers the current date, the times of the volume backups, the set of volumes, the
+/// versions of the services, and the names, labels and tasks of devices. So it changes at least once
+/// a day.
 fn routine_data_hash(state: &State, config: &Config, time: &ClockTracker, now: u64) -> u64 {
     let night = period_begin(
         time.reading(now),
@@ -441,7 +447,12 @@ fn routine_data_hash(state: &State, config: &Config, time: &ClockTracker, now: u
         .filter_map(|(_, repository)| repository.at_ms());
     let volumes = state.volumes().map(|(_, volume)| volume.number);
     let services = state.services.values().map(|service| service.version);
-    times.chain(volumes).chain(services).fold(night, mix)
+    let devices = state.devices().flat_map(|device| {
+        let texts = device.labels.values().chain([&device.name]);
+        let tasks = state.tasks.on(device.id).map(|task| task.number.0);
+        texts.map(|text| codec::fingerprint(text.as_bytes())).chain(tasks)
+    });
+    times.chain(volumes).chain(services).chain(devices).fold(night, mix)
 }
 
 /// A number that changes when an image is pushed or removed.
@@ -477,9 +488,9 @@ fn upload_targets(state: &State) -> Vec<UploadTarget> {
 /// Returns the nodes whose `folder` must get the cluster backup: those that back up volumes to it,
 /// or else the first node by name. The same path is a different disk on each node.
 fn nodes_with_folder(state: &State, folder: &str) -> BTreeSet<NodeId> {
-    // A volunteer is a worker on someone else's machine, which is not trusted with this backup.
+    // Devices and volunteers' nodes are not trusted with this backup.
     let is_eligible = |id: &NodeId| {
-        state.is_present(*id) && state.nodes.get(id).is_some_and(|node| !is_volunteer(node))
+        state.is_present(*id) && state.nodes.get(id).is_some_and(|node| node.is_trusted())
     };
     let backed_up_volumes = state.volumes().filter(|(name, volume)| {
         let uses_folder = state.backup_folder_for(name).as_deref() == Some(folder);

@@ -270,6 +270,10 @@ impl LeaderContact {
                 addresses.push(manager);
             }
         }
+        // What a device has learned may be private addresses, so it tries its seeds first.
+        if config.is_device {
+            addresses.sort_by_key(|manager| manager.node.is_some());
+        }
         addresses
     }
 

@@ -1,11 +1,14 @@
-//! Handles requests from machines that have no certificate: joining with a token, and checking
-//! whether a token is valid.
+//! Handles requests from machines that have no certificate: joining with a token, checking
+//! whether a token is valid, and the return of a device.
 
 use super::{contact::peers_in, own_seat::LocalRaft};
 use crate::logic::{replica::Replica, state::State, token};
 use disco_model::{
     base::ids::{NodeId, RequestTicket},
-    cluster::token::{JoinCredential, PresentedToken},
+    cluster::{
+        fleet::DeviceVolumes,
+        token::{JoinCredential, PresentedToken},
+    },
     command::{Command, JoiningNode},
     io::Keyring,
     machines::instance::InstanceDesired,
@@ -49,6 +52,34 @@ impl Replica {
             Command::Join { credential, node: Box::new(node) },
             None,
         );
+    }
+
+    /// Handles the request of a device whose certificate is from an earlier CA or cluster. The
+    /// leader recognizes the device by its key. Only its first return to a restored cluster needs
+    /// a log entry.
+    pub(in crate::logic::replica) fn handle_readmit(
+        &mut self,
+        ticket: RequestTicket,
+        node: NodeId,
+        public_key: &[u8],
+        volumes: DeviceVolumes,
+    ) {
+        if self.leading.is_none() {
+            let answer = self.redirect();
+            return self.outbox.reply(ticket, answer);
+        }
+        if !self.is_caught_up_leader() {
+            return self.ask_again(ticket);
+        }
+        if let Err((code, reason)) = self.state.check_readmission(node, public_key) {
+            return self.outbox.refuse(ticket, code, reason);
+        }
+        if self.state.is_returning(node) {
+            let command = Command::DeviceReturn { node, volumes };
+            return self.propose_for(ticket, None, None, None, command, None);
+        }
+        let answer = admission(node, self.time.reading(self.now.mono), &self.state, &self.raft);
+        self.outbox.reply(ticket, answer);
     }
 
     /// Answers whether the token would admit `node` now, without using it up. The check uses this
@@ -150,6 +181,7 @@ pub(in crate::logic::replica) fn admission(
         ca: state.ca.clone(),
         managers: peers_in(&group, state),
         is_device: record.is_device(),
+        fleet: if record.is_device() { state.fleet_trust() } else { None },
     })
 }
 

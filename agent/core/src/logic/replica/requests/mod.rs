@@ -185,6 +185,9 @@ impl Replica {
                 self.handle_device_program(ticket, *node, &report, &server_program)
             }
             (Request::Join { token, node }, _) => self.handle_join(ticket, &token, node),
+            (Request::Readmit { node, public_key, volumes }, _) => {
+                self.handle_readmit(ticket, node, &public_key, volumes)
+            }
             (Request::Invited { token, node }, _) => self.handle_invited(ticket, &token, node),
             (Request::Fetch { token }, _) => self.handle_fetch(ticket, &token),
             (Request::Report(report), Principal::Node(node)) if *node == report.node => {

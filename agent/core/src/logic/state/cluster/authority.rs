@@ -5,14 +5,19 @@
 //! 1. `Introduced`: nodes learn to trust the new CA in addition to the old one.
 //! 2. `Certifying`: nodes get certificates from the new CA.
 //! 3. `Showing`: nodes present their new certificates. Afterwards, the old CA is dropped.
+//!
+//! It never waits for a device, which can catch up at any later time (`devices/fleet_key.rs`).
 
 use crate::logic::{
-    state::{State, apply::CommandOutcome},
+    state::{State, apply::CommandOutcome, devices::TAKE_OVER_FIRST},
     token,
 };
 use disco_model::{
     base::ids::NodeId,
-    cluster::authority::{CaCertificate, CaRotation, CertificateStatus, RotationStage, TrustedCas},
+    cluster::{
+        authority::{CaCertificate, CaRotation, CertificateStatus, RotationStage, TrustedCas},
+        node::NodeRecord,
+    },
     machines::instance::{InstanceDesired, InstanceRecord},
 };
 
@@ -52,27 +57,43 @@ impl State {
             version: self.ca_version,
             show_newest: presents_new_certificate,
             admins: self.admin_access(),
+            statements: self.fleet.as_ref().map(|fleet| fleet.statements.clone()),
         }
     }
 
-    /// Returns the names of the nodes and machines that keep a CA rotation from advancing to its
-    /// next stage. Nodes that are leaving do not count.
-    pub fn not_ready_for_next_ca_stage(&self) -> Vec<String> {
+    /// The certificate of the CA that is taking over, or else of the only one.
+    pub(in crate::logic::state) fn newest_ca(&self) -> &[u8] {
+        match &self.rotation {
+            // In the last stage, `self.ca` is already the new CA.
+            Some(rotation) if rotation.stage != RotationStage::Showing => &rotation.ca,
+            _ => &self.ca,
+        }
+    }
+
+    /// Returns the names of those `nodes` that have not completed the current stage of a CA
+    /// rotation. Nodes that are leaving do not count.
+    pub fn behind_in_ca_rotation<'a>(
+        &self,
+        nodes: impl Iterator<Item = &'a NodeRecord>,
+    ) -> Vec<String> {
         let Some(rotation) = &self.rotation else { return Vec::new() };
-        // In the last stage, `self.ca` is already the new CA.
-        let new_ca = if rotation.stage == RotationStage::Showing { &self.ca } else { &rotation.ca };
-        let new_ca_fingerprint = token::ca_mark(new_ca);
+        let new_ca_fingerprint = token::ca_mark(self.newest_ca());
         let is_ready = |status: CertificateStatus| match rotation.stage {
             RotationStage::Introduced => status.newest_trusted_ca == new_ca_fingerprint,
             RotationStage::Certifying => status.newest_signing_ca == new_ca_fingerprint,
             RotationStage::Showing => status.server_ca == new_ca_fingerprint,
         };
-        let mut names: Vec<String> = self
-            .nodes
-            .values()
+        nodes
             .filter(|node| !self.is_leaving(node) && !is_ready(node.certificate_status))
             .map(|node| node.name.clone())
-            .collect();
+            .collect()
+    }
+
+    /// Returns the names of the servers and machines that keep a CA rotation from advancing to its
+    /// next stage.
+    pub fn not_ready_for_next_ca_stage(&self) -> Vec<String> {
+        let Some(rotation) = &self.rotation else { return Vec::new() };
+        let mut names = self.behind_in_ca_rotation(self.servers());
 
         // From the second stage on, also wait for launched machines that have not joined, because
         // their join token names the old CA.
@@ -102,6 +123,10 @@ impl State {
                     "this is no certificate of a new CA".into(),
                 );
             }
+            // The rotation's statement would take them over.
+            None if self.awaits_take_over() => {
+                return CommandOutcome::refused("invalid", TAKE_OVER_FIRST.into());
+            }
             None => {}
         }
         self.rotation = Some(CaRotation { ca, stage: RotationStage::Introduced });
@@ -120,6 +145,7 @@ impl State {
         force: bool,
     ) -> CommandOutcome {
         let not_ready = self.not_ready_for_next_ca_stage();
+        let awaits_statement = self.awaits_statement();
         let Some(rotation) = &mut self.rotation else {
             // The last stage has ended already: the client repeated its request, or another was
             // faster.
@@ -138,6 +164,11 @@ impl State {
                 ending_stage.as_str()
             );
             return CommandOutcome::refused("invalid", reason);
+        }
+        if awaits_statement {
+            let reason = "the devices need a statement of the fleet key for the new CA: run `disco \
+                          ca rotate` again";
+            return CommandOutcome::refused("invalid", reason.into());
         }
         if !not_ready.is_empty() && !force {
             let reason =
@@ -170,6 +201,9 @@ impl State {
     /// certificates.
     fn finish_ca_rotation(&mut self, not_ready: Vec<String>) {
         self.rotation = None;
+        if let Some(fleet) = &mut self.fleet {
+            fleet.statements.retain(|statement| statement.ca.0 == self.ca);
+        }
         for node in self.nodes.values_mut() {
             node.certificate_status = CertificateStatus::default();
         }

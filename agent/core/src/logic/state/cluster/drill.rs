@@ -32,11 +32,12 @@ impl State {
 
     /// Turns the state of a cluster backup into that of a drill: a restored cluster that tests the
     /// backups, and must not affect the original cluster or the outside world. Removes its
-    /// settings, certificates, DNS names and backup options, and isolates its services.
+    /// devices, settings, certificates, DNS names and backup options, and isolates its services.
     ///
     /// Backed-up host paths become named volumes. Returns the names of these volumes by path.
     pub fn make_drill(&mut self) -> BTreeMap<String, String> {
         self.drill = Some(true);
+        self.leave_devices_out();
         // `kinds_allowed` is the feature level that a daemon must support to load this state. Raise
         // it, because a daemon that does not know about drills would run the projects' scripts.
         self.kinds_allowed = Some(self.kinds_allowed().max(kinds::DRILLS));

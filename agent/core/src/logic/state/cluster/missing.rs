@@ -83,7 +83,7 @@ fn images_to_push_again(old: &State) -> BTreeSet<(String, Digest)> {
 /// New nodes arrive in the order n1, n2, … n10, and stand in for the `old` ones. So a service that
 /// had tasks on n1 and n3 waits until three nodes are ready.
 fn nodes_needed_by_service(old: &State) -> BTreeMap<String, u32> {
-    let mut old_nodes: Vec<_> = old.nodes.values().collect();
+    let mut old_nodes: Vec<_> = old.servers().collect();
     // Sort by length first, so that n10 comes after n9.
     old_nodes.sort_by_key(|node| (node.name.len(), &node.name));
     let mut needed = BTreeMap::new();
@@ -163,6 +163,8 @@ impl State {
     /// The host paths in use that are not recorded as volumes, and so are in no backup.
     pub fn unrecorded_paths(&self) -> BTreeSet<String> {
         self.specs_in_use()
+            // A device keeps its own files through a restore.
+            .filter(|(service, spec)| !self.may_run_on_devices(&service.name, spec))
             .flat_map(|(_, spec)| spec.host_paths())
             .filter(|(path, _)| !exists_on_every_machine(path) && self.volume(path).is_none())
             .map(|(path, _)| path.to_owned())
@@ -192,10 +194,12 @@ impl State {
         items.extend(images.map(|(name, _digest)| MissingItem::Image(name)));
         // A global service waits for the volumes of all servers, because any node may get one.
         let volumes = spec.stateful_mounts().flat_map(|mount| self.volumes_for(mount));
-        let volumes =
-            volumes.filter(|(name, it)| !self.is_on_device(it) && self.is_volume_missing(name));
-        let volumes = volumes.map(|(name, _)| name);
+        let volumes = volumes.map(|(name, _)| name).filter(|name| self.is_volume_missing(name));
         items.extend(volumes.map(MissingItem::of_volume));
+        // The paths of a device are not those of a server, even if they have the same names.
+        if self.may_run_on_devices(service, spec) {
+            return items;
+        }
         for (path, _is_writable) in spec.host_paths() {
             // If `/srv` is missing, a mount of `/srv/data` must wait too. Also search the missing
             // volumes, because a writable bind mount is recorded as a volume named after its path.
@@ -315,8 +319,11 @@ impl State {
     /// for more.
     pub(in crate::logic::state) fn cap_awaited_nodes(&mut self, desired_nodes: u32) {
         let Some(origin) = &mut self.origin else { return };
-        let ready =
-            self.nodes.values().filter(|node| node.state == NodeState::Ready).count() as u32;
+        let ready = self
+            .nodes
+            .values()
+            .filter(|node| node.state == NodeState::Ready && !node.is_device())
+            .count() as u32;
         let awaited = desired_nodes.min(origin.awaited_nodes);
         origin.awaited_nodes = if awaited > ready { awaited } else { 0 };
         if let Some(missing) = &mut origin.missing {
@@ -367,8 +374,9 @@ impl State {
 
     pub(in crate::logic::state) fn is_volume_missing(&self, name: &str) -> bool {
         let Some(missing) = self.missing() else { return false };
-        self.volume(name)
-            .is_some_and(|it| it.number <= missing.last_volume && it.removed_device.is_none())
+        self.volume(name).is_some_and(|volume| {
+            volume.number <= missing.last_volume && !self.is_on_device(volume)
+        })
     }
 
     fn missing_volumes(&self) -> impl Iterator<Item = &str> {

@@ -200,7 +200,8 @@ impl ClusterBackup {
     }
 
     /// Returns the volumes that a restore cannot fill, because they have no backup in a bucket or a
-    /// backup folder. The volumes of previews are left out, because previews are not restored.
+    /// backup folder. The volumes of previews and devices are left out, because they are not
+    /// restored.
     pub fn volumes_without_backup(&self) -> impl Iterator<Item = &str> {
         let is_copied = |number: u64| {
             self.state.repositories_of(number).any(|(_, repository)| outlives_cluster(repository))
@@ -208,7 +209,9 @@ impl ClusterBackup {
         self.state
             .volumes()
             .filter(move |(name, volume)| {
-                !is_copied(volume.number) && !self.state.is_of_preview(name)
+                !is_copied(volume.number)
+                    && !self.state.is_of_preview(name)
+                    && !self.state.is_on_device(volume)
             })
             .map(|(name, _)| name)
     }

@@ -3,6 +3,7 @@
 //! The new cluster keeps its own id, CA, node and machine. As a result, neither the old nor the new
 //! cluster recognizes the other's nodes and machines. The new cluster takes over the user data of
 //! the old cluster: services, scripts, keys, secrets, certificates, and the records of volumes.
+//! It also keeps the records of devices (`devices/take_over.rs`).
 
 use super::missing::{Missing, exists_on_every_machine};
 use crate::logic::state::{ClusterBackup, State};
@@ -85,13 +86,15 @@ impl State {
         let State {
             cluster, name, settings, kv, kv_bytes, kinds_in_use, services, tasks, last_task, script, projects, users, volumes, secrets,
             certificates, dns_names, drill, isolates_builds, kept_manifests, replaced_node: _,
+            // Only devices, which outlive their servers, need these.
+            nodes, addresses, fleet,
             // These belong to the old nodes and machines, or to the old CA. `disco restore` pushes
             // the images again.
-            ca: _, epoch: _, desired_nodes: _, nodes: _, removed: _, next_member: _, instances: _, next_ordinal: _, launches: _, tokens: _,
+            ca: _, epoch: _, desired_nodes: _, removed: _, next_member: _, instances: _, next_ordinal: _, launches: _, tokens: _,
             retiring: _,
             device_release: _,
             clients: _, events: _, next_event: _, stamp_ms: _, destroying: _, has_too_few_nodes: _, rotation: _, ca_version: _, launch: _,
-            kinds_allowed: _, admins: _, images, noticed: _, origin: _, pieces: _, lineage: _, lost_before: _, addresses: _,
+            kinds_allowed: _, admins: _, images, noticed: _, origin: _, pieces: _, lineage: _, lost_before: _,
         } = backup.state;
 
         (self.settings, self.kv, self.kv_bytes, self.script, self.projects) =
@@ -105,6 +108,7 @@ impl State {
         self.kept_manifests = kept_manifests;
         self.isolates_builds = isolates_builds;
 
+        self.restore_devices(nodes, fleet, self.stamp_ms.saturating_sub(backup.at_ms));
         self.cap_awaited_nodes(awaited_nodes);
         self.restore_services();
         // As after `disco start`, these services wait until their dependencies are ready.
@@ -113,10 +117,8 @@ impl State {
                 service.manual_stop = Some(ManualStop::Starting);
             }
         }
-        // Drop the old tasks' IP addresses, and the digests of images that only the old cluster
-        // had.
-        self.tasks.values_mut().for_each(|task| task.address = None);
-        self.update_addresses();
+        self.restore_addresses(addresses);
+        // Drop the digests of images that only the old cluster had.
         self.forget_images_of_versions(|name| {
             images.iter().any(|images| images.contains_key(name))
         });
@@ -154,6 +156,10 @@ impl State {
             service.manual_stop.is_none() && self.excluded_from_drill(service.spec()).is_none()
         };
         let spec = service.spec();
+        // Its tasks are still running, and the wait would stop them.
+        if self.is_for_devices(service) {
+            return false;
+        }
         let has_dependencies = spec.after.is_some();
         let is_scheduled_job = spec.schedule.is_some();
         // A service that was in the middle of an update was not running normally.
@@ -198,15 +204,17 @@ impl State {
         }
     }
 
-    /// Removes all tasks except the current ones that have exited. These stay, so that completed
-    /// jobs do not run again.
+    /// Removes all tasks except those of devices, and the current ones that have exited. The latter
+    /// stay, so that completed jobs do not run again.
     fn remove_tasks_of_old_cluster(&mut self) {
         let removed: Vec<_> = self
             .tasks
             .values()
             .filter(|task| {
-                let stays = task.should_run && task.last_report.state.ended();
-                !stays
+                let has_exited = task.should_run && task.last_report.state.ended();
+                let is_on_device =
+                    self.is_device(task.node) && self.services.contains_key(&task.service);
+                !has_exited && !is_on_device
             })
             .cloned()
             .collect();
@@ -231,6 +239,7 @@ impl State {
         let system_paths: Vec<u64> = self
             .volumes()
             .filter(|(name, volume)| exists_on_every_machine(name) && !has_backup(volume.number))
+            .filter(|(_, volume)| !self.is_on_device(volume))
             .map(|(_, volume)| volume.number)
             .collect();
         let Some(volumes) = &mut self.volumes else { return };

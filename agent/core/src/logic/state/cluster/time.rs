@@ -182,6 +182,7 @@ impl State {
             certificates, cluster: _, name: _, ca: _, epoch: _, settings: _, desired_nodes: _, removed: _, next_member: _, next_ordinal: _, kv: _,
             kv_bytes: _, clients: _, next_event: _, destroying: _, kinds_in_use: _, last_task: _, has_too_few_nodes: _,
             rotation: _, ca_version: _, launch: _, kinds_allowed: _, users: _, noticed: _, dns_names: _, pieces: _, origin: _,
+            fleet: _,
             lineage, lost_before: _, addresses: _, retiring: _, drill: _, isolates_builds: _, kept_manifests: _, replaced_node: _,
             device_release: _,
         } = self;

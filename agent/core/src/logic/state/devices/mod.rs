@@ -4,13 +4,17 @@
 mod absence;
 mod enrolment;
 pub(super) mod fleet;
+mod fleet_key;
 mod names;
 mod network;
 mod placement;
 pub(super) mod problems;
 mod release;
+mod take_over;
 mod updates;
 mod volumes;
+
+pub(super) use fleet_key::TAKE_OVER_FIRST;
 
 use crate::logic::state::State;
 use disco_model::{base::ids::NodeId, cluster::node::NodeRecord};

@@ -6,7 +6,7 @@
 //!
 //! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
 
-use super::address_book::offset_of;
+use super::address_book::{AddressBook, offset_of};
 use crate::logic::{
     kinds,
     state::{State, services::declarations::VersionCause},
@@ -43,6 +43,23 @@ impl State {
             Some(previous) if previous != range => self.move_to_range(range),
             Some(_) => {}
         }
+    }
+
+    /// Assigns the addresses of a restored cluster. The tasks of devices keep running at theirs, so
+    /// a cluster with devices continues the `old_book`.
+    pub(in crate::logic::state) fn restore_addresses(
+        &mut self,
+        old_book: Option<Box<AddressBook>>,
+    ) {
+        let devices = BTreeSet::from_iter(self.devices().map(|device| device.id));
+        for task in self.tasks.values_mut().filter(|task| !devices.contains(&task.node)) {
+            task.address = None;
+        }
+        if let Some(mut book) = old_book.filter(|_| !devices.is_empty()) {
+            book.ordinals.retain(|task, _| self.tasks.get(task).is_some());
+            self.addresses = Some(book);
+        }
+        self.update_addresses();
     }
 
     /// Returns the range that the cluster should use. A configured range wins. Otherwise the

@@ -47,7 +47,11 @@ impl State {
     /// repositories of `db` now belong to volume 9. But their backups still hold the data of volume
     /// 5, so each records 5 as its `replaced_volume`. That shows that the new data has no backup
     /// yet.
-    pub(super) fn attach_backups_to_volume(&mut self, name: &str, restored_ms: Option<u64>) {
+    pub(in crate::logic::state) fn attach_backups_to_volume(
+        &mut self,
+        name: &str,
+        restored_ms: Option<u64>,
+    ) {
         // Wait until the cluster is upgraded to a release in which backups follow a volume's name.
         if !self.allows(kinds::HISTORY) {
             return;
