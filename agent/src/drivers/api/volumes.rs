@@ -479,8 +479,7 @@ fn default_node(status: &v1::Status, volume: &str) -> Result<(NodeId, String), S
     if let Some(owner) = status.nodes.iter().find(|node| per_node::belongs_to(volume, &node.name)) {
         return id_and_address_of(status, &owner.id);
     }
-    let servers = status.nodes.iter().filter(|node| node.role != "device");
-    let ready = servers.filter(|node| node.state == NodeState::Ready.as_str());
+    let ready = status.servers().filter(|node| node.state == NodeState::Ready.as_str());
     let volumes =
         |node: &&v1::Node| status.volumes.iter().filter(|volume| volume.node == node.id).count();
     let node =

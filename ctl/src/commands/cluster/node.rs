@@ -285,7 +285,7 @@ async fn remove(
 
     check_no_mirror_needs(&status, node, &what)?;
     // A device may be stolen, so nothing delays its removal. Its volumes can be restored later.
-    let is_device = node.role == Role::Device.as_str();
+    let is_device = node.is_device();
     if !is_device {
         check_no_volume_is_restorable(&status, node, &what)?;
     }
@@ -542,7 +542,7 @@ fn removal_writes(
     abandoned: &[String],
 ) -> Vec<write_request::Op> {
     let removal = write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() });
-    if node.role == Role::Device.as_str() {
+    if node.is_device() {
         return vec![removal];
     }
     // `used: true` removes a volume even if services use it.

@@ -20,7 +20,6 @@ use crate::{
 };
 use disco_model::{
     base::{per_node, shell},
-    cluster::node::Role,
     refusal::RefusalReason,
     volumes::copies::LATEST,
 };
@@ -598,10 +597,9 @@ fn default_target<'a>(
     backups: &v1::VolumeCopies,
     name: &str,
 ) -> Result<&'a v1::Node, Failure> {
-    let is_device = |node: &v1::Node| node.role == Role::Device.as_str();
     let own_node = status.nodes.iter().find(|node| {
         per_node::belongs_to(name, &node.name)
-            || (name == volume.name && node.id == volume.node && is_device(node))
+            || (name == volume.name && node.id == volume.node && node.is_device())
     });
     // Only a user knows which node replaces a device, or the node of a per-node volume.
     let needs_own_node = per_node::is_per_node(name) || !volume.removed_device.is_empty();
@@ -618,7 +616,7 @@ fn default_target<'a>(
     }
 
     let is_alive = |id: &str| {
-        status.nodes.iter().any(|node| node.id == id && self::is_alive(node) && !is_device(node))
+        status.nodes.iter().any(|node| node.id == id && self::is_alive(node) && !node.is_device())
     };
     // Take the first live server in this order: the volume's own node, a node with another volume of
     // the same service, the node that stores the backup, and any ready node. The other volumes

@@ -23,7 +23,6 @@ use crate::{
 };
 use disco_model::{
     base::{per_node, shell, units::rough_duration},
-    cluster::node::Role,
     problem::Problem,
     services::condition::Reason,
 };
@@ -125,7 +124,7 @@ fn check_replacement(
         Some(to) if !backup::is_alive(to) => {
             Err(failure.because(format!("its replacement {} is {}", to.name, to.state)))
         }
-        None if node.role == Role::Device.as_str() && node.is(NodeState::Lost) => {
+        None if node.is_device() && node.is(NodeState::Lost) => {
             Err(failure.because("it is a device, whose replacement only you know").hint(format!(
                 "enrol a replacement, and run `disco node restore {} --to NODE`",
                 shell::word(&node.name)

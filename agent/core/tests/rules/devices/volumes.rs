@@ -405,3 +405,18 @@ fn a_replaced_device_that_returns_has_its_later_writes_in_the_trash() {
     assert_eq!(mounted(cluster, 3), [restored]);
     assert!(cluster.state.trashed_volumes().any(|it| it.record.number == old && it.never_expires));
 }
+
+#[test]
+fn the_backups_of_a_removed_device_are_no_problem_and_go_with_their_volume() {
+    let cluster = &mut fleet();
+    back_up(cluster, "buffer@shop2", 5);
+    back_up(cluster, "buffer@shop3", 5);
+    cluster.apply(Command::NodeRemove(NodeId(2)));
+    cluster.settle();
+    assert_eq!(cluster.problems(), [""; 0]);
+
+    let remove = Remove { name: "buffer@shop2-0000".into(), used: false };
+    assert_eq!(change(cluster, remove), CommandOutcome::Done);
+    assert_eq!(names(cluster), ["buffer@shop3"]);
+    assert_eq!(cluster.state.orphaned_repositories().count(), 1);
+}

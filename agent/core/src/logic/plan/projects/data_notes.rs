@@ -673,7 +673,7 @@ impl<'a> DataNotes<'a> {
     ///
     /// `Note::new` takes a full text, and a short one for terminals.
     fn implicit_volume_note(&self, mount: &Mount, volume: &str) -> Option<Note> {
-        let volume = self.project.short_name(volume);
+        let volume = self.project.short_name(per_node::declared_name(volume));
         if mount.initial_content == Some(MountContent::FromImage) {
             return Some(Note::new(
                 format!(

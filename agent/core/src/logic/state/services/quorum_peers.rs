@@ -14,9 +14,9 @@ use disco_model::{
 };
 
 /// Returns the name of the service's image, if it is a container with a volume or a writable bind
-/// mount.
+/// mount. A global service has its peers among its own tasks, and is left out.
 fn image_if_stateful(spec: &ServiceSpec) -> Option<&str> {
-    let is_stateful = spec.stateful_mounts().next().is_some();
+    let is_stateful = spec.stateful_mounts().next().is_some() && !spec.has_per_node_volumes();
     if is_stateful { Some(&spec.container.as_ref()?.image.name) } else { None }
 }
 
