@@ -103,6 +103,8 @@ pub(super) struct SupervisedTask {
     pub was_found_on_disk: bool,
     /// See `TaskReport::is_long_running`.
     pub is_long_running: bool,
+    /// `TaskOrder::device_fingerprint` of the order with which the process was started.
+    pub device_fingerprint: Option<u64>,
     /// When this daemon first started the task.
     first_started_at: Option<u64>,
     /// How long the task's last process ran.
@@ -147,6 +149,7 @@ impl SupervisedTask {
             dependency_wait_deadline,
             was_found_on_disk: false,
             is_long_running: false,
+            device_fingerprint: None,
             first_started_at: None,
             exited_after_ms: None,
             order,
@@ -196,6 +199,7 @@ impl SupervisedTask {
         self.phase = TaskPhase::Starting;
         self.attempts.handle_start(now);
         self.imports.clear();
+        self.device_fingerprint = order.device_fingerprint();
 
         let used_ms = now.saturating_sub(*self.first_started_at.get_or_insert(now));
         let mut order = Box::new(order.clone());
@@ -204,6 +208,14 @@ impl SupervisedTask {
             watch.exited_after_ms = self.exited_after_ms;
         }
         order
+    }
+
+    /// Whether the process must restart, because `disco node set` has changed the name or the labels
+    /// in its variables. A job or a first import runs to its end.
+    pub(super) fn has_outdated_variables(&self) -> bool {
+        self.device_fingerprint.is_some_and(|it| Some(it) != self.order.device_fingerprint())
+            && self.spec().restart.policy != RestartPolicy::Never
+            && !self.may_be_importing()
     }
 
     pub(super) fn runs(&self) -> bool {

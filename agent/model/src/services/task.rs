@@ -380,6 +380,12 @@ pub enum AwaitedPorts {
 pub const SHUT_DOWN: &str = "its machine was shut down";
 
 impl TaskOrder {
+    /// On a device: a fingerprint of its name and labels, which the task's program has as variables.
+    pub fn device_fingerprint(&self) -> Option<u64> {
+        let name = self.device_name.as_ref()?;
+        Some(crate::base::codec::fingerprint_of(&(name, &self.node_labels)))
+    }
+
     /// Whether files must be copied for the task before it starts, from a predecessor's container
     /// or from merged volumes. Those files would be lost if an interrupted copy counted as
     /// finished.

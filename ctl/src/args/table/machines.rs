@@ -265,8 +265,8 @@ of its own (the option `disk`).",
             valued("labels", "LABELS", "labels to set, like site=a,ring=test; `ring=` removes one"),
         ],
         summary: "change the name or the labels of a device",
-        about: "Other labels stay as they are. The device starts the services that now select it, and stops those that no longer do. A server
-has the name and the labels of its disco.toml or hosts.js.",
+        about: "Other labels stay as they are. The device starts the services that now select it, and stops those that no longer do. Its
+other tasks restart with the new variables. A server has the name and the labels of its disco.toml or hosts.js.",
         parse: node_set,
     },
     Spec {

@@ -27,6 +27,7 @@ impl TaskSupervisor {
         for saved_order in saved_orders {
             let number = saved_order.number;
             let current_order = self.orders.get(&number);
+            let device_fingerprint = saved_order.device_fingerprint();
 
             // A current order to run the task replaces the saved order. Only a current order can
             // stop the task, because the saved order may be outdated.
@@ -36,6 +37,7 @@ impl TaskSupervisor {
             };
             let mut entry = SupervisedTask::new(order, now);
             entry.was_found_on_disk = true;
+            entry.device_fingerprint = device_fingerprint;
             self.tasks.entry(number).or_insert(entry);
         }
 

@@ -428,14 +428,17 @@ impl TaskSupervisor {
     }
 
     /// Stops or pauses the tasks whose orders put them on hold, as when too few nodes are alive,
-    /// and resumes them once the hold is lifted.
+    /// and resumes them once the hold is lifted. A task with outdated variables is stopped in the
+    /// same way, and so starts again at once.
     fn apply_holds(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
         for (number, order) in self.orders.iter().filter(|(_, order)| order.should_run) {
             let Some(entry) = self.tasks.get_mut(number) else { continue };
             match (entry.phase, order.hold) {
                 // Stop the task. The flag `held` makes it enter the phase `Held` when it exits,
                 // instead of ending for good. `HELD` is the reason as a text.
-                (TaskPhase::Up { .. }, Some(TaskHold::Stop)) => {
+                (TaskPhase::Up { .. }, hold)
+                    if hold == Some(TaskHold::Stop) || entry.has_outdated_variables() =>
+                {
                     entry.stop(*number, Some(HELD.into()), calls);
                     (entry.held, entry.phase) = (true, TaskPhase::Stopping { failed: false });
                 }

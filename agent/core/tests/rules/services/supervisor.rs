@@ -1136,3 +1136,33 @@ fn the_watch_after_a_crash_outlasts_the_crash_but_not_the_deadline() {
         }
     }
 }
+
+#[test]
+fn only_a_devices_task_restarts_for_other_labels() {
+    let described = |device: Option<&str>, site: &str, policy| TaskOrder {
+        device_name: device.map(String::from),
+        node_labels: [("site".into(), site.into())].into(),
+        ..restarting(policy, None)
+    };
+    let always = RestartPolicy::Always;
+    for (device, site, policy, restarts) in [
+        (Some("shop"), "b", always, true),
+        (Some("shop"), "a", always, false),
+        (Some("shop"), "b", RestartPolicy::Never, false),
+        (None, "b", always, false),
+    ] {
+        // The daemon has restarted since it started the task.
+        let mut supervisor = TaskSupervisor::new();
+        supervisor.set_orders([described(device, site, policy)]);
+        supervisor.handle_found(vec![described(device, "a", policy)], 0);
+        supervisor.set_trusted(true);
+        supervisor.handle(FIRST, up(true), 0);
+        assert_eq!(calls(&mut supervisor, 100).contains(&"stop 1".into()), restarts);
+        if restarts {
+            supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Signal(15)), 200);
+            assert_eq!(calls(&mut supervisor, 200), ["start 1"]);
+            supervisor.handle(FIRST, up(false), 300);
+            assert!(calls(&mut supervisor, 9_000).is_empty());
+        }
+    }
+}
