@@ -123,3 +123,29 @@ fn devices_that_come_and_go_leave_other_events_in_the_history() {
     }
     assert!(kept.len() > 4 && kept.iter().all(|event| cluster.state.events.contains(event)));
 }
+
+#[test]
+fn a_deploy_that_an_absent_device_misses_causes_no_problem() {
+    let mut cluster = fleet();
+    let stateful = |program| labelled(with(program, &["logs"]), "kind", "device");
+    cluster.run("logger", stateful("a"));
+    for node in [cluster.newest("logger").node, NodeId(2)] {
+        cluster.lose(node);
+    }
+    cluster.apply(Command::ServiceRemove("logger".into()));
+    for (name, spec) in [
+        ("logger", stateful("a")),
+        ("till", named(spec("b", 1), "shop2")),
+        ("pair", labelled(spec("b", 3), "kind", "device")),
+        ("new", named(spec("a", 1), "shop2")),
+    ] {
+        cluster.apply(Command::ServiceSet { name: name.into(), spec: Box::new(spec) });
+    }
+    for _ in 0..3 {
+        cluster.settle();
+        cluster.advance(DAY_MS);
+    }
+    assert_eq!(cluster.problems(), Vec::<String>::new());
+    assert_eq!(cluster.tasks("pair").len(), 3);
+    assert!(cluster.tasks("pair").iter().any(|task| task.ends_with(":b")), "present ones update");
+}

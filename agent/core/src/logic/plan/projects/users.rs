@@ -19,7 +19,7 @@ const PATHS_MAX: usize = 16;
 /// Returns a status note that names the legacy nodes, or `None` if there are none.
 pub fn note(input: &PlanInput) -> Option<String> {
     let legacy_nodes: Vec<&NodeRecord> = nodes_running_tasks_as(input, TaskUsers::Former)
-        .filter(|node| node.state != NodeState::Lost)
+        .filter(|node| node.state != NodeState::Lost && !node.is_device())
         .collect();
     let first = legacy_nodes.first()?;
     let names: Vec<&str> = legacy_nodes.iter().map(|node| node.name.as_str()).collect();

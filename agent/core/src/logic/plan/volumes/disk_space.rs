@@ -78,7 +78,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
         // Wait for two measurements, because the first may have begun before the last step ended.
         let measurements_at_last_step = input.observed.disk_cleanup.0.get(&node);
         let has_measured_again =
-            measurements_at_last_step.is_none_or(|before| before + 2 <= measurements);
+            measurements_at_last_step.is_none_or(|before| before.saturating_add(2) <= measurements);
         if has_measured_again && let Some(step) = next_step(input.state, node) {
             decisions.push(Decision::Propose(Command::NodeRoom { node, step }));
         }

@@ -102,8 +102,9 @@ impl Replica {
     pub(in crate::logic::replica) fn report_again_ms(&self, node: NodeId) -> Option<u64> {
         let state = &self.state;
         let pause_ms =
-            (state.nodes.len() as u64 * QUICK_REPORT_MS_PER_NODE).max(QUICK_REPORT_MS_MIN);
+            (state.servers().count() as u64 * QUICK_REPORT_MS_PER_NODE).max(QUICK_REPORT_MS_MIN);
         if pause_ms >= REPORT_INTERVAL_MS
+            || state.is_device(node)
             || self.now.mono >= self.applied.changed_at() + QUICK_REPORTS_FOR_MS
         {
             return None;

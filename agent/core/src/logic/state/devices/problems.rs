@@ -6,8 +6,10 @@
 
 use crate::logic::state::State;
 use disco_model::{
-    base::codes::FieldValue, cluster::node::NodeRecord, problem::Problem,
-    services::service_record::ServiceRecord,
+    base::codes::FieldValue,
+    cluster::node::NodeRecord,
+    problem::Problem,
+    services::{condition::Reason, service_record::ServiceRecord},
 };
 use std::collections::BTreeMap;
 
@@ -49,6 +51,9 @@ impl State {
             };
             match owner {
                 ProblemOwner::AbsentDevices if outlasts_absence(problem) => ProblemOwner::Devices,
+                ProblemOwner::Devices if is_wait_for_lost_node(problem) => {
+                    ProblemOwner::AbsentDevices
+                }
                 owner => owner,
             }
         }
@@ -83,12 +88,21 @@ impl State {
         if self.servers().any(|node| self.may_run(node, name, spec) && !works_on(node)) {
             return ProblemOwner::Cluster;
         }
-        match self.owner_among(self.devices().filter(|node| self.admits(node, name, spec))) {
+        // A volume ties the service to one of the devices that it selects.
+        let home = spec.stateful_mounts().find_map(|name| self.nodes.get(&self.volume(name)?.node));
+        let is_concerned = |node: &&NodeRecord| {
+            self.admits(node, name, spec) && home.is_none_or(|home| home.id == node.id)
+        };
+        match self.owner_among(self.devices().filter(is_concerned)) {
             // The service waits for its device to enrol.
             ProblemOwner::Cluster if spec.named_node().is_some() => ProblemOwner::Devices,
             owner => owner,
         }
     }
+}
+
+fn is_wait_for_lost_node(problem: &Problem) -> bool {
+    matches!(problem, Problem::ServiceNotReady { reason, .. } if reason == Reason::NodeLost.as_str())
 }
 
 /// Whether the problem matters although its devices are absent.
