@@ -38,6 +38,8 @@ Disco/Volume     | unauthenticated | tls     | removed | denied | denied | denie
 Disco/Tunnel     | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
 Disco/Program    | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
 Join/Join        | yes             | tls     | yes     | yes    | yes    | yes     | yes     | yes    | yes    | yes     | yes      | yes    | yes    | yes
+Fleet/Statement  | yes             | tls     | yes     | yes    | yes    | yes     | yes     | yes    | yes    | yes     | yes      | yes    | yes    | yes
+Fleet/Readmit    | yes             | tls     | yes     | yes    | yes    | yes     | yes     | yes    | yes    | yes     | yes      | yes    | yes    | yes
 Peer/Raft        | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/Snapshot    | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/Report      | unauthenticated | tls     | removed | yes    | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
@@ -151,6 +153,10 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
         "Join/Join" => {
             let signed = Some(v1::SignedJoin::default());
             join.join(v1::JoinRequest { signed, ..v1::JoinRequest::default() }).await.map(drop)
+        }
+        "Fleet/Statement" => channel.fleet_client().statement(v1::Done {}).await.map(drop),
+        "Fleet/Readmit" => {
+            channel.fleet_client().readmit(v1::ReadmitRequest::default()).await.map(drop)
         }
         "Peer/Raft" => peer.raft(stream::empty()).await.map(drop),
         "Peer/Snapshot" => peer.snapshot(stream::empty()).await.map(drop),
