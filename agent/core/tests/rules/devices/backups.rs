@@ -225,6 +225,7 @@ fn only_time_online_makes_a_backup_overdue() {
             is_overdue(&cluster)
         });
         assert_eq!(overdue, [false, false, false, true], "round {round}");
+        back_up_all(&mut cluster);
     }
 }
 
@@ -239,13 +240,13 @@ fn a_device_is_backed_up_when_its_turn_comes_and_an_absent_one_blocks_nothing() 
     assert!(cluster.condition("collector").blocking_cause().is_none(), "`up` must keep waiting");
     assert_eq!(complete(&mut cluster), ["buffer@shop2"]);
     advance_update(&mut cluster);
-    assert_eq!(cluster.tasks("collector"), ["2:b", "3:a"]);
+    assert_eq!(cluster.tasks("collector"), ["3:a", "2:b"]);
     assert_eq!(cluster.service("collector").rollout, Rollout::Done);
 
     cluster.advance(HOUR_MS / 2);
     bring_back(&mut cluster, 3);
     advance_update(&mut cluster);
-    assert_eq!(cluster.tasks("collector"), ["2:b", "3:a"]);
+    assert_eq!(cluster.tasks("collector"), ["3:a", "2:b"]);
     assert_eq!(complete(&mut cluster), ["buffer@shop3"]);
     advance_update(&mut cluster);
     assert_eq!(cluster.tasks("collector"), ["2:b", "3:b"]);
