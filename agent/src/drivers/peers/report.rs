@@ -51,12 +51,9 @@ pub(super) async fn send(
     let route = peers.enrolled_route();
     try_in_order.splice(..0, route.iter().filter_map(|route| route.working.clone()));
     let managers: Vec<NodeId> = try_in_order.iter().filter_map(|target| target.node).collect();
-    // A device first tries where the leader last answered, which may not be its advertised address.
-    let last_leader =
-        peers.standby_leader().filter(|it| it.node.is_some_and(|node| managers.contains(&node)));
     let mut search = LeaderSearch {
         report: report.clone(),
-        pending: last_leader.into_iter().chain(try_in_order).chain(others).rev().collect(),
+        pending: try_in_order.into_iter().chain(others).rev().collect(),
         tried: Vec::new(),
         // The result if the leader is never reached. So far, no node has even named a leader.
         fallback: none_of(None),

@@ -16,7 +16,7 @@ use proto::{CallbackId, Channel, ChannelLimits, Signal, StandbyLine, v1, with_ti
 use smol::Task;
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, MutexGuard},
     time::{Duration, Instant},
 };
 
