@@ -245,6 +245,7 @@ fn record_if_unreachable(
     // so list the address in the report that the next manager gets.
     if code_of(status).is_empty() {
         report.unreachable_managers.push(target.address.clone());
+        peers.close_standby_line_to(target);
     }
 }
 

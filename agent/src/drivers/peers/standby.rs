@@ -27,6 +27,7 @@ const LINE_AWAITED: Duration = Duration::from_secs(3);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// A device closes the connection for its reports this long after the last one.
 const REPORT_CHANNEL_KEPT: Duration = Duration::from_secs(5);
+const CONNECTS_WITHIN: Duration = Duration::from_secs(10);
 /// The shortest time between two lines of a device.
 const REOPEN_AFTER: Duration = Duration::from_secs(1);
 
@@ -44,7 +45,7 @@ struct OwnLine {
     leader: ManagerAddress,
     /// The managers of the last answer, with the addresses at which to call them back.
     managers: Vec<v1::PeerAddress>,
-    line: Task<()>,
+    line: Option<Task<()>>,
     _closes_report_channel: Task<()>,
 }
 
@@ -162,13 +163,11 @@ impl Peers {
         reply: &v1::ReportReply,
     ) {
         let mut lines = self.standby();
-        let open =
-            lines.own.take().filter(|own| own.leader == target.way && !own.line.is_finished());
+        let own = lines.own.take().filter(|own| own.leader == target.way && own.is_open());
         let executor = &self.0.spawner.0;
-        let line = open.map_or_else(
-            || executor.spawn(self.clone().run_line(reports.with_patience(LINE_AWAITED * 3))),
-            |own| own.line,
-        );
+        let line = own.and_then(|own| own.line).unwrap_or_else(|| {
+            executor.spawn(self.clone().run_line(reports.with_patience(CONNECTS_WITHIN)))
+        });
         let peers = self.clone();
         let closes_report_channel = executor.spawn(async move {
             Timer::after(REPORT_CHANNEL_KEPT).await;
@@ -177,7 +176,7 @@ impl Peers {
         lines.own = Some(OwnLine {
             leader: target.way.clone(),
             managers: reply.managers.clone(),
-            line,
+            line: Some(line),
             _closes_report_channel: closes_report_channel,
         });
     }
@@ -187,9 +186,17 @@ impl Peers {
         self.standby().own.as_ref().map(|own| own.leader.clone())
     }
 
+    /// Closes a device's line after a report has failed to reach `target`. The line may be broken
+    /// too, which its next heartbeat would show only much later.
+    pub(super) fn close_standby_line_to(&self, target: &ManagerAddress) {
+        if let Some(own) = self.standby().own.as_mut().filter(|own| own.leader == *target) {
+            own.line = None;
+        }
+    }
+
     /// Whether this node is a device whose line to the leader is open.
     pub(crate) fn has_standby_line(&self) -> bool {
-        self.standby().own.as_ref().is_some_and(|own| !own.line.is_finished())
+        self.standby().own.as_ref().is_some_and(OwnLine::is_open)
     }
 
     /// Runs a device's line. When it ends, the device looks for the leader with a report.
@@ -231,6 +238,10 @@ impl Peers {
 }
 
 impl OwnLine {
+    fn is_open(&self) -> bool {
+        self.line.as_ref().is_some_and(|line| !line.is_finished())
+    }
+
     /// Returns the address of a manager. For the leader, that is the address of the line, because
     /// the one that it advertises may be unreachable from here.
     fn address_of(&self, manager: NodeId) -> Option<String> {
