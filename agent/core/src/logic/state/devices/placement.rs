@@ -15,6 +15,7 @@ use disco_model::{
     services::{
         service::{Replicas, ServiceSpec, service_of_one_off},
         service_record::ServiceRecord,
+        task::TaskRecord,
     },
 };
 
@@ -93,6 +94,15 @@ impl State {
     /// Whether the service may run on `node` at all, whatever resources are free there.
     pub(crate) fn may_run(&self, node: &NodeRecord, service: &str, spec: &ServiceSpec) -> bool {
         self.admits(node, service, spec) && self.is_eligible(node, spec)
+    }
+
+    /// Whether the task's node is a device that has lost the name or the label which selected it.
+    /// Such a task must stop even if it has finished, because its order has the service's secrets.
+    pub(crate) fn is_on_deselected_device(&self, task: &TaskRecord) -> bool {
+        let device = self.nodes.get(&task.node).filter(|node| node.is_device());
+        device.is_some_and(|node| {
+            self.spec_of(task).is_some_and(|spec| !self.admits(node, &task.service, spec))
+        })
     }
 
     /// Whether the cluster has a device that may run the service.

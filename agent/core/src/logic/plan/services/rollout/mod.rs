@@ -265,6 +265,10 @@ fn takes_over_volume(state: &State, successor: &ServiceRecord, service: &Service
 /// that they get replaced.
 fn forget_old_tasks(input: &PlanInput, decisions: &mut Vec<Decision>) {
     for task in input.state.tasks.values() {
+        if task.should_run && input.state.is_on_deselected_device(task) {
+            decisions.push(Decision::Propose(Command::TaskStop(task.number)));
+            continue;
+        }
         // Keep the task of a one-off service, such as `disco run`. Otherwise the service would have
         // no task, and its command would run a second time.
         let is_one_off = service_of_one_off(&task.service).is_some()
@@ -289,14 +293,6 @@ fn cleanup_command(input: &PlanInput, task: &TaskRecord) -> Option<Command> {
         // A stopped task is kept as long as its replacement has yet to take over its files.
         let is_gone = !state.is_kept_for_successor(task) && task.last_report.state.ended();
         return is_gone.then_some(Command::TaskForget(task.number));
-    }
-
-    // A device loses a task at once when it loses the name or the label that has selected it.
-    if node.is_device()
-        && state.spec_of(task).is_some_and(|spec| !state.admits(node, &task.service, spec))
-        && !has_finished_for_good(state, task)
-    {
-        return Some(Command::TaskStop(task.number));
     }
 
     // A lost node that is not expected back loses its tasks, except those that need something there,
