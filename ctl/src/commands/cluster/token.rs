@@ -85,8 +85,7 @@ async fn create(
         ));
         if let Some(install) = install {
             session.out.say("run this on the device, or add --root FOLDER for a mounted SD card:");
-            // `say` would hide the token.
-            session.out.ask(format!("  {}\n", plain(&install)));
+            session.out.say(format!("  {}", plain(&install)));
             if !open_labels.is_empty() {
                 let labels = Vec::from_iter(open_labels.iter().map(|key| format!("{key}=VALUE")));
                 session.out.say(format!("to set its labels, add --labels {}", labels.join(",")));

@@ -75,6 +75,7 @@ fn edits_of_client_js_take_effect_and_nothing_is_undone_unasked() {
     a_manual_scale_is_undone_only_by_an_edit_or_a_yes(&project, &script);
     only_the_user_chooses_old_addresses_to_remove(&cloud, &project);
     the_rules_follow_allow(&cloud, &project, &script);
+    the_port_opens_for_devices_after_a_yes_and_stays_open(&cloud, &project, &script);
     project.ok(&["destroy", "--yes"]);
 }
 
@@ -152,6 +153,26 @@ fn only_the_user_chooses_old_addresses_to_remove(cloud: &Cloud, project: &Projec
         let range = listed.find(|words| words[0] == number).expect("the rule is listed")[1];
         assert!(!left.contains(&range.to_owned()), "{shown}");
     }
+}
+
+fn the_port_opens_for_devices_after_a_yes_and_stays_open(
+    cloud: &Cloud,
+    project: &Project,
+    script: &str,
+) {
+    let is_open = || admitted(cloud, project).iter().any(|range| range == "0.0.0.0/0");
+    assert!(!project.ok(&["token", "create", "--role", "worker"]).contains("5080"));
+    let said = project.ok(&["token", "create", "--role", "device"]);
+    assert!(said.contains("Open port 5080") && !is_open(), "{said}");
+    let said = project.ok(&["token", "create", "--role", "device", "--yes"]);
+    assert!(said.contains("discod install --server") && is_open(), "{said}");
+
+    let option = format!("name: \"aws\", allow: [{OWN:?}],");
+    project.write("client.js", &script.replace("name: \"aws\",", &option));
+    project.ok(&["bootstrap", "--yes"]);
+    project.ok(&["apply", "--yes"]);
+    let said = project.ok(&["token", "create", "--role", "device"]);
+    assert!(!said.contains("Open port") && is_open(), "{said}");
 }
 
 fn the_rules_follow_allow(cloud: &Cloud, project: &Project, script: &str) {

@@ -389,12 +389,15 @@ impl Replica {
         lease_start_ms: Option<u64>,
         cached_tables_version: Option<u64>,
     ) -> Answer {
-        let orders = self.desired_state_for(reporter, lease_start_ms, cached_tables_version);
-        let group = self.raft.group();
+        let mut orders = self.desired_state_for(reporter, lease_start_ms, cached_tables_version);
+        let mut managers = peers_in(&self.raft.group(), &self.state);
+        if self.state.is_device(reporter) {
+            self.use_public_addresses(&mut managers, &mut orders.links);
+        }
         Answer::Reported {
             leader: self.config.node,
             leader_address: self.config.address.clone(),
-            managers: peers_in(&group, &self.state),
+            managers,
             // A device accepts calls only from `managers`, and must not learn of other devices.
             removed: if self.state.is_device(reporter) {
                 Vec::new()
