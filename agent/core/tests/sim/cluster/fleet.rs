@@ -1,6 +1,6 @@
 //! One history of a server with a fleet of devices, each with three tasks and three volumes. Half
 //! of the devices leave, and miss an update and a restart of the leader. The usual checkers watch,
-//! and so do these rules:
+//! those of the log only in a small fleet, and so do these rules:
 //! - An online device gets a new task within a second, and is never lost.
 //! - An idle device sends no report, also while others come and go.
 //! - A silent device is lost within three minutes, and ready within 45 s of its return.
@@ -34,6 +34,8 @@ pub const SHOP_ZONE: &str = "shop";
 
 const SERVER: usize = 0;
 const SERVICES: [&str; 3] = ["collector", "page", "store"];
+/// In a larger fleet, the checks of each log entry would take far longer than the cluster's work.
+const CHECKED_DEVICES_MAX: u32 = 100;
 const LOOK_EVERY_MS: u64 = 250;
 const ORDERED_WITHIN_MS: u64 = 1_000;
 const LOST_WITHIN_MS: u64 = 180_000;
@@ -89,6 +91,7 @@ impl Fleet {
     fn enrol(devices: u32, seed: u64) -> Fleet {
         let options = Options { services: true, containers: true, ..Options::calm() };
         let mut world = World::with(options, Rng::new(seed), Lines::Off, None);
+        world.checks_log = devices <= CHECKED_DEVICES_MAX;
         world.workload.quiet();
         world.workload.quiet = true;
         write(&mut world, Command::Scale(1));

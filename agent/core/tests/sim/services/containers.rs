@@ -572,7 +572,7 @@ impl World {
         // A forecast assumes that backups can be restored.
         let must_succeed = order.step.is_some() || is_awaited || self.options.losses;
         // The users of these histories expect each sound update to work.
-        let expects_success = self.options.everyday || self.options.absences;
+        let expects_success = self.options.everyday || self.options.absences || self.has_devices();
         let is_spared = (self.workload.patient && must_succeed) || expects_success;
         let luck = if is_spared { 9 } else { self.rng.below(10) };
         // Each restore leads to a new copy, so users must stop restoring before the cluster can

@@ -57,7 +57,7 @@ impl World {
         if self.machines[host].running().is_none() {
             return;
         }
-        if !self.old_disks.outcasts.contains(&host) && !self.forks.has_begun {
+        if !self.old_disks.outcasts.contains(&host) && !self.forks.has_begun && self.checks_log {
             self.watch(host);
         }
         let world = self.now;

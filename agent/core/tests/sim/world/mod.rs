@@ -86,6 +86,8 @@ pub struct World {
     /// After the loss of a majority: the machine that the user has told to continue alone.
     pub recovering: Option<usize>,
     pub mutant: Option<Mutant>,
+    /// Whether the checkers look at the whole state after each log entry.
+    pub checks_log: bool,
     queue: BTreeMap<(u64, u64), Box<Event>>,
     queued: u64,
 }
@@ -232,6 +234,7 @@ impl World {
             heard: None,
             recovering: None,
             mutant,
+            checks_log: true,
             queue: BTreeMap::new(),
             queued: 0,
         };

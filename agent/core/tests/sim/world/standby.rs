@@ -26,6 +26,10 @@ struct Line {
 }
 
 impl World {
+    pub fn has_devices(&self) -> bool {
+        !self.standby.answers.is_empty()
+    }
+
     /// Opens the line of a device whose report `leader` has answered, unless it is open.
     pub fn keep_standby_line(&mut self, device: usize, leader: NodeId) {
         *self.standby.answers.entry(device).or_default() += 1;
