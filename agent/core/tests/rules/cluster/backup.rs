@@ -1,7 +1,10 @@
 //! Tests the backup of the cluster's state, on a cluster of one node: when it is uploaded to the
 //! bucket, which clients may download it, and into which clusters it can be restored.
 
-use crate::support::single_node::{PLAIN, World, config, spec};
+use crate::{
+    devices::reports::enrol,
+    support::single_node::{PLAIN, World, config, spec},
+};
 use disco_core::logic::{replica::Config, state::ClusterBackup};
 use disco_model::{
     base::{
@@ -9,6 +12,7 @@ use disco_model::{
         duration::DAY_MS,
         ids::{Now, RequestTicket},
     },
+    cluster::node::Role,
     command::{Command, KINDS_KNOWN},
     io::{Input, Keyring, StoredState},
     projects::{
@@ -261,6 +265,26 @@ fn the_backup_goes_to_the_bucket_every_night_and_a_failure_is_a_problem() {
     assert!(world.status(Query::Status).bucket_lacks_images);
     assert!(upload(&mut world, 60_000, Ok(())) && world.status(Query::Status).notes.is_empty());
     assert!(!world.status(Query::Status).bucket_lacks_images);
+}
+
+#[test]
+fn the_enrolment_or_removal_of_a_device_is_backed_up_at_once() {
+    let uploads = |world: &mut World| {
+        world.advance(2_000);
+        let Some((id, _)) = world.uploads.pop() else { return false };
+        world.input(Input::BackupUploaded { id, outcome: Ok(()) });
+        true
+    };
+    let mut world = with_bucket();
+    set(&mut world, BACKUP_KEY);
+    assert!(uploads(&mut world));
+
+    enrol(&mut world, Role::Worker, [2]);
+    assert!(!uploads(&mut world));
+    enrol(&mut world, Role::Device, [3]);
+    assert!(uploads(&mut world) && !uploads(&mut world));
+    world.ask(Principal::Admin, WriteOp::NodeRemove("n3".into()));
+    assert!(uploads(&mut world));
 }
 
 #[test]

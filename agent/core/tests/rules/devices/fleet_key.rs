@@ -5,12 +5,16 @@ use crate::{
     support::{
         cluster::{Cluster, container},
         log::code,
+        single_node::{World, config},
     },
     volumes::placement::with,
 };
-use disco_core::logic::state::{ClusterBackup, CommandOutcome};
+use disco_core::logic::{
+    replica::Config,
+    state::{ClusterBackup, CommandOutcome},
+};
 use disco_model::{
-    base::ids::{ClusterId, NodeId},
+    base::ids::{ClusterId, NodeId, Now},
     cluster::{
         admin::PublicKey,
         authority::RotationStage,
@@ -19,6 +23,7 @@ use disco_model::{
     },
     command::Command,
     projects::secret::SecretValue,
+    query::ManagerAddress,
     services::{condition::Reason, task::TaskOrder},
 };
 
@@ -248,4 +253,18 @@ fn an_older_backup_gets_the_devices_of_the_newest() {
         |node| Vec::from_iter(new.state.orders_of(node).into_iter().map(|it| it.service));
     assert_eq!(services(SHOP), ["till", "page"]);
     assert_eq!(services(NodeId(4)), ["page"]);
+}
+
+#[test]
+fn only_a_device_tries_its_seeds_before_the_addresses_that_it_has_learned() {
+    let learned = ManagerAddress::to(NodeId(9), "10.0.0.9:5080".into());
+    let seed = ManagerAddress::unknown("hub.example.org:5080".into());
+    for (is_device, first) in [(true, &seed), (false, &learned)] {
+        let seeds = vec![learned.clone(), seed.clone()];
+        let config = Config { is_device, keyring: None, seeds, ..config(false) };
+        let now = Now { mono: 1_000, wall: 1_800_000_000_000 };
+        let mut node = World::boot(config, Default::default(), now, Default::default());
+        node.advance(1_000);
+        assert_eq!(node.tried.first(), Some(first));
+    }
 }

@@ -9,7 +9,7 @@ mod images;
 mod names;
 mod network;
 mod placement;
-mod reports;
+pub mod reports;
 mod updates;
 mod upgrades;
 mod volumes;

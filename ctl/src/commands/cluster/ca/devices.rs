@@ -3,7 +3,7 @@
 
 use super::fleet_key;
 use crate::{
-    commands::session::ClusterSession,
+    commands::{cluster::token, session::ClusterSession},
     provider,
     terminal::{
         message::{Exit, Failure, FailureContext as _},
@@ -14,10 +14,7 @@ use crate::{
 };
 use disco_model::cluster::node::Role;
 use disco_pki::FleetKey;
-use proto::{
-    states::NodeState,
-    v1::{self, read_reply, read_request::Query},
-};
+use proto::{states::NodeState, v1};
 use std::{collections::BTreeSet, time::Duration};
 
 /// How long a stage waits for the devices that seem to be online. One that misses a stage catches
@@ -50,16 +47,11 @@ impl DeviceRotation {
         let must_sign = view.awaits_statement || (has_devices && status.ca.is_none());
         let key = if must_sign { Some(fleet_key::unlock(session, &view).await?) } else { None };
 
-        let listed = session.client.read(false, Query::Tokens(v1::TokenList {})).await;
-        let mut tokens = Vec::new();
-        if let read_reply::Result::Tokens(list) = listed.context(super::CANNOT_ROTATE)? {
-            let is_usable = |token: &v1::TokenInfo| {
-                token.role == Role::Device.as_str()
-                    && token.uses_left > 0
-                    && token.expires_ms > now_ms()
-            };
-            tokens.extend(list.tokens.into_iter().filter(is_usable).map(|token| token.id));
-        }
+        let listed = token::all(&mut session.client, false).await.context(super::CANNOT_ROTATE)?;
+        let is_usable = |token: &v1::TokenInfo| {
+            token.role == Role::Device.as_str() && token::is_valid(token, now_ms())
+        };
+        let tokens = listed.into_iter().filter(is_usable).map(|token| token.id).collect();
         Ok(DeviceRotation { key, has_devices, tokens, behind: BTreeSet::new() })
     }
 

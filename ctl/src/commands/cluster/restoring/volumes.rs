@@ -226,7 +226,7 @@ fn best_successor<'a>(
 ) -> Option<&'a v1::Node> {
     let old_node = backup_state.nodes.get(&old_id);
     let ready_nodes =
-        status.nodes.iter().filter(|node| node.is(NodeState::Ready) && node.role != "device");
+        status.nodes.iter().filter(|node| node.is(NodeState::Ready) && !node.is_device());
     ready_nodes.min_by_key(|node| {
         let old_labels = old_node.iter().flat_map(|old| &old.labels);
         let missing_labels =
