@@ -14,7 +14,7 @@ use disco_core::logic::{raft::Membership, state::State};
 use disco_model::{
     base::ids::{MemberId, NodeId, OperationId},
     cluster::{
-        node::{NodeRecord, NodeState, Role},
+        node::{NodeRecord, NodeState, ROLE_LABEL, Role},
         notice::PostedProblems,
         token::JoinCredential,
     },
@@ -311,8 +311,8 @@ fn check_refusal(before: &Before, after: &State, operation: OperationId, cloud: 
 /// claim an instance.
 fn check_claims(node: Option<&NodeRecord>) {
     let Some(node) = node else { return };
-    let chosen: Vec<&String> =
-        node.labels.keys().filter(|key| *key != guests::OPEN_LABEL).collect();
+    let is_given = |key: &str| key == guests::OPEN_LABEL || (key == ROLE_LABEL && node.is_device());
+    let chosen: Vec<&String> = node.labels.keys().filter(|key| !is_given(key)).collect();
     assert!(
         chosen.is_empty(),
         "violation: {} has labels that its token does not allow: {chosen:?}",
