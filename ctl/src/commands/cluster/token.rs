@@ -23,6 +23,7 @@ use disco_model::{
 };
 use disco_pki::JoinToken;
 use proto::v1::{self, read_reply, read_request, write_reply, write_request};
+use std::io::IsTerminal as _;
 
 pub async fn run(session: ClusterSession, command: TokenCommand) -> Result<Exit, Failure> {
     match command {
@@ -66,8 +67,11 @@ async fn create(
     let Some(write_reply::Result::TokenCreated(created)) = reply.result else {
         return Err(mismatched().failure(what));
     };
+    // A script that captures the token must not find it in its log too.
+    let shows_token = session.out.json || std::io::stdout().is_terminal();
     let install = server.map(|server| {
-        format!("sudo discod install --server {} --token {}", shell::word(&server), created.token)
+        let token = if shows_token { created.token.as_str() } else { "TOKEN" };
+        format!("sudo discod install --server {} --token {token}", shell::word(&server))
     });
     if session.out.json {
         let mut document = shown(&created);

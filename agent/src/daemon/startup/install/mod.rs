@@ -90,14 +90,14 @@ fn install(options: &Options) -> Result<String, Failure> {
         return Err(Failure::new("systemd does not run on this machine", hint));
     }
     let has_joined = Path::new(DATA_DIR).join("identity.toml").exists();
+    let token = (!has_joined).then_some(options.token.as_str());
+    set_up(Path::new("/"), Path::new(OWN_PROGRAM), options, token)?;
+
     if has_joined {
         eprintln!(
             "this device has joined before, so it keeps its identity, its name and its labels"
         );
     }
-    let token = (!has_joined).then_some(options.token.as_str());
-    set_up(Path::new("/"), Path::new(OWN_PROGRAM), options, token)?;
-
     eprintln!("the device is installed; waiting for {}", options.server);
     let progress = await_daemon();
     as_node(&format!("rm -f {ENROLMENT_PROGRESS}"))?;
