@@ -8,7 +8,7 @@ use crate::{
         local_time,
         message::Failure,
         out::{Out, now_ms},
-        text::{age, host_of, plain, size},
+        text::{age, counted, host_of, plain, size},
     },
 };
 use disco_core::logic::state::ClusterBackup;
@@ -176,11 +176,8 @@ fn describe_volume(backup: &ClusterBackup, name: &str, until_ms: Option<u64>) ->
 /// names the backup that each volume gets: the newest one, or the last one up to `data_until_ms`.
 pub(super) fn describe(out: Out, backup: &ClusterBackup, data_until_ms: Option<u64>) {
     let state = &backup.state;
-    let servers: Vec<String> = state
-        .nodes
-        .values()
-        .map(|node| format!("{} ({})", node.name, host_of(&node.address)))
-        .collect();
+    let servers: Vec<String> =
+        state.servers().map(|node| format!("{} ({})", node.name, host_of(&node.address))).collect();
     let mut lines = vec![
         format!(
             "{}: the backup is {} old, and has {}",
@@ -194,6 +191,11 @@ pub(super) fn describe(out: Out, backup: &ClusterBackup, data_until_ms: Option<u
         state.origin.as_ref().map(|origin| format!("  restored from cluster {}", origin.cluster)),
     );
 
-    lines.extend(state.volumes().map(|(name, _)| describe_volume(backup, name, data_until_ms)));
+    let devices = state.devices().count();
+    if devices > 0 {
+        lines.push(format!("  {}, whose volumes stay as they are", counted(devices, "device")));
+    }
+    let of_servers = state.volumes().filter(|(_, volume)| !state.is_on_device(volume));
+    lines.extend(of_servers.map(|(name, _)| describe_volume(backup, name, data_until_ms)));
     lines.iter().for_each(|line| out.say(plain(line)));
 }
