@@ -158,6 +158,12 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
         "Fleet/Readmit" => {
             channel.fleet_client().readmit(v1::ReadmitRequest::default()).await.map(drop)
         }
+        "DeviceUpgrade/Check" => {
+            channel.device_upgrade_client().check(v1::DeviceCheck::default()).await.map(drop)
+        }
+        "DeviceUpgrade/Download" => {
+            channel.device_upgrade_client().download(v1::DownloadRequest::default()).await.map(drop)
+        }
         "Peer/Raft" => peer.raft(stream::empty()).await.map(drop),
         "Peer/Snapshot" => peer.snapshot(stream::empty()).await.map(drop),
         "Peer/Report" => peer.report(v1::ReportRequest::default()).await.map(drop),
