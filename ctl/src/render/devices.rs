@@ -8,7 +8,8 @@ pub const LISTED_MAX: usize = 10;
 /// A sentence names at most this many devices.
 const NAMED_MAX: usize = 3;
 
-/// Returns a line like `120 devices: 97 online, 23 absent, 5 behind`, or an empty text without devices.
+/// Returns a line like `120 devices: 97 online, 23 absent, 5 behind`, or an empty text without
+/// devices.
 pub fn summary(status: &v1::Status) -> String {
     let devices = || status.nodes.iter().filter(|node| node.is_device());
     let all = devices().count();

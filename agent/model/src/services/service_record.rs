@@ -176,7 +176,8 @@ pub struct ServiceRecord {
 pub struct FormerVersion {
     #[n(0)]
     pub version: u64,
-    /// A user has restarted the service, so the excluded devices replace their tasks up to this one.
+    /// A user has restarted the service, so the excluded devices replace their tasks up to this
+    /// one.
     #[n(1)]
     pub restarts_up_to: Option<TaskNumber>,
 }

@@ -151,9 +151,11 @@ pub struct Wait<'a> {
     /// Whether to keep waiting if a service gets a newer version, instead of failing. This is for
     /// cases in which the cluster itself restarts services, such as a failover.
     pub follows_new_versions: bool,
-    /// Whether the wait succeeds even if absent devices have kept all changed services from running.
+    /// Whether the wait succeeds even if absent devices have kept all changed services from
+    /// running.
     pub may_run_nowhere: bool,
-    /// Whether the services only restart, so that the caller reports the devices that it has skipped.
+    /// Whether the services only restart, so that the caller reports the devices that it has
+    /// skipped.
     pub is_restart: bool,
 }
 

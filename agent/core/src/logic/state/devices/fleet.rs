@@ -262,8 +262,9 @@ impl<'a> Assessor<'a> {
 }
 
 impl State {
-    /// Returns the dependency whose task on `device` must get ready before the next one of `service`.
-    /// An update waits for the dependency's own update. A first task takes any version of it.
+    /// Returns the dependency whose task on `device` must get ready before the next one of
+    /// `service`. An update waits for the dependency's own update. A first task takes any version
+    /// of it.
     fn awaited_on_device(
         &self,
         service: &ServiceRecord,

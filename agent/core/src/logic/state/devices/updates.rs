@@ -69,8 +69,9 @@ impl State {
             && self.is_excluded(service, task.node)
     }
 
-    /// Makes the newest version of the service `name` its former one, unless that version has failed
-    /// or is limited by `update.only`. Call it before the service gets a version with `next_spec`.
+    /// Makes the newest version of the service `name` its former one, unless that version has
+    /// failed or is limited by `update.only`. Call it before the service gets a version with
+    /// `next_spec`.
     pub(in crate::logic::state) fn note_former_version(
         &mut self,
         name: &str,

@@ -480,7 +480,8 @@ impl<'a> Assessor<'a> {
             let reason = if is_first_attempt(task) { Reason::Fetching } else { Reason::Starting };
             return (reason, progress_or_error(task));
         }
-        // A node's own volumes are backed up when its turn has come. That wait has a limit of its own.
+        // A node's own volumes are backed up when its turn has come. That wait has a limit of its
+        // own.
         for task in alive_tasks().filter(|task| task.should_run && task.version != service.version)
         {
             let backups = state.backups_in_turn(service, service.version, task.node, Some(task));

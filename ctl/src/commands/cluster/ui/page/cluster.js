@@ -56,7 +56,12 @@ const row = (look, name, fact, more, problem) => make("div", { class: "row" }, m
 function lists({ status, copied, now_ms }) {
   const deviceIds = new Set(status.nodes.filter(isDevice).map(({ id }) => id));
   // The volumes that a service has on its devices, like `buffer@shop12`, share one row.
-  const groups = Map.groupBy(status.volumes, ({ name, node }) => (deviceIds.has(node) && name.includes("@") ? name.replace(/@.*/, "") : ""));
+  /** @type {Map<string, typeof status.volumes>} */
+  const groups = new Map();
+  for (const volume of status.volumes) {
+    const key = deviceIds.has(volume.node) && volume.name.includes("@") ? volume.name.replace(/@.*/, "") : "";
+    groups.set(key, [...(groups.get(key) ?? []), volume]);
+  }
   const single = groups.get("") ?? [];
   groups.delete("");
   const summaries = [...groups].map(([name, volumes]) => {

@@ -201,7 +201,8 @@ impl<'a> ServicePlan<'a> {
         fallback.or((!is_waiting).then_some(service.version))
     }
 
-    /// Gives the free turns to devices that have the new image, so that a slow line holds up nobody.
+    /// Gives the free turns to devices that have the new image, so that a slow line holds up
+    /// nobody.
     fn give_turns(&mut self, fleet: &Fleet<'a>) {
         let service = self.service;
         let mut turns = Vec::new();
@@ -236,8 +237,8 @@ impl<'a> ServicePlan<'a> {
             .filter_map(|it| Some((it, self.failure_on(it, fleet, obstacles.get(&it.node.id))?)))
             .collect();
 
-        // Until a device has succeeded, the version is to blame. The command that has deployed it is
-        // still waiting, unless the update has resumed.
+        // Until a device has succeeded, the version is to blame. The command that has deployed it
+        // is still waiting, unless the update has resumed.
         let may_roll_back = is_in_progress
             && fleet.newest.updated == 0
             && !service.has_resumed_rollout()

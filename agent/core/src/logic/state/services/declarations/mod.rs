@@ -118,8 +118,8 @@ impl State {
         self.tasks.of(service)
     }
 
-    /// The newest spec of each service, the older specs of wanted tasks, and those that `update.only`
-    /// leaves to other devices. A spec may come several times.
+    /// The newest spec of each service, the older specs of wanted tasks, and those that
+    /// `update.only` leaves to other devices. A spec may come several times.
     pub(in crate::logic::state) fn specs_in_use(
         &self,
     ) -> impl Iterator<Item = (&ServiceRecord, &ServiceSpec)> {
