@@ -11,7 +11,7 @@ use crate::terminal::{
     text::{Paint, age, short, size},
 };
 use disco_model::{
-    base::{shell, units::duration},
+    base::{per_node, shell, units::duration},
     problem::Problem,
     volumes::{copies::restore_command, disk::DiskStep, mirror::MirrorState},
 };
@@ -124,6 +124,20 @@ fn volume_note(volume: &v1::Volume, status: &v1::Status) -> String {
 
     let can_restore = newest_off_node_backup(volume).is_some();
     match status.nodes.iter().find(|node| node.id == volume.node) {
+        None if can_restore && !volume.removed_device.is_empty() => format!(
+            "`disco node restore {} --to NODE` restores the backup",
+            shell::word(&volume.removed_device)
+        ),
+        // Being off is normal for a device.
+        Some(node) if node.is(NodeState::Lost) && node.is_device() => {
+            format!("{} is absent", node.name)
+        }
+        Some(node)
+            if node.is(NodeState::Lost) && can_restore && per_node::is_per_node(&volume.name) =>
+        {
+            let name = shell::word(&node.name);
+            format!("{name} is lost; `disco node restore {name} --to NODE` restores the backup")
+        }
         None if can_restore => {
             format!(
                 "its node is gone; `disco volume restore {}` restores the backup",

@@ -1,8 +1,8 @@
 //! The names of *per-node volumes*: a global service has one volume of each name on each node.
 //!
-//! If such a service declares the volume `buffer`, its spec mounts `buffer@*`. On the node `shop12`,
-//! that stands for the volume `buffer@shop12`, which is an ordinary volume in all other respects.
-//! Its options are those of the *declared name*, `buffer`.
+//! If such a service declares the volume `buffer`, its spec mounts `buffer@*`. On the node
+//! `shop12`, that stands for the volume `buffer@shop12`, which is an ordinary volume in all other
+//! respects. Its options are those of the *declared name*, `buffer`.
 
 use alloc::{borrow::Cow, format, string::String};
 

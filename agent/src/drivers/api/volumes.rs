@@ -474,7 +474,8 @@ async fn write(
 }
 
 /// Returns the id and the address of the node that gets the imported `volume` if the user names
-/// none: the node in the name of a per-node volume, or else the ready server with the fewest volumes.
+/// none: the node in the name of a per-node volume, or else the ready server with the fewest
+/// volumes.
 fn default_node(status: &v1::Status, volume: &str) -> Result<(NodeId, String), Status> {
     if let Some(owner) = status.nodes.iter().find(|node| per_node::belongs_to(volume, &node.name)) {
         return id_and_address_of(status, &owner.id);

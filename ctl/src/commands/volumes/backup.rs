@@ -618,8 +618,8 @@ fn default_target<'a>(
     let is_alive = |id: &str| {
         status.nodes.iter().any(|node| node.id == id && self::is_alive(node) && !node.is_device())
     };
-    // Take the first live server in this order: the volume's own node, a node with another volume of
-    // the same service, the node that stores the backup, and any ready node. The other volumes
+    // Take the first live server in this order: the volume's own node, a node with another volume
+    // of the same service, the node that stores the backup, and any ready node. The other volumes
     // matter because a service needs all its volumes on one node.
     let sibling_volumes = status
         .volumes

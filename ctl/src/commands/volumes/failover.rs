@@ -76,9 +76,17 @@ pub(in crate::commands) async fn restore(
         backup::displacement_notice(status, restore.volume, &restore.name, restore.target)
     });
     let displaced: String = displaced.collect();
+    let later_writes = if status.nodes.iter().any(|it| it.id == node.id) {
+        format!(
+            "Later writes stay on {name}, and its services keep writing there unless its machine \
+             is off."
+        )
+    } else {
+        "What the removed device has written since is not in the backups.".to_owned()
+    };
     let question = format!(
-        "{displaced}Later writes stay on {name}, and its services keep writing there unless its machine is \
-         off. Continue with these backups (or older ones, if they are damaged)?"
+        "{displaced}{later_writes} Continue with these backups (or older ones, if they are \
+         damaged)?"
     );
     if !restores.is_empty() && !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was changed"));
@@ -109,8 +117,8 @@ pub(in crate::commands) async fn restore(
     session.changed(&reply, success_message)
 }
 
-/// Checks that the user has named a working replacement `to` if `node` needs one. The cluster cannot
-/// know in which shop a device stands, so it never chooses the replacement of a device.
+/// Checks that the user has named a working replacement `to` if `node` needs one. The cluster
+/// cannot know in which shop a device stands, so it never chooses the replacement of a device.
 fn check_replacement(
     node: &v1::Node,
     to: Option<&v1::Node>,

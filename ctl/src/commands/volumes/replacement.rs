@@ -1,7 +1,7 @@
 //! What `disco node rm` and `disco node restore` need to know about a device that is replaced.
 //!
-//! The replacement usually takes over the device's name. The old device then has the first digits of
-//! its id appended to its name, or is removed and known only through its volumes.
+//! The replacement usually takes over the device's name. The old device then has the first digits
+//! of its id appended to its name, or is removed and known only through its volumes.
 
 use crate::{
     render::volumes,

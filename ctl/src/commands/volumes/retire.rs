@@ -227,7 +227,8 @@ pub(in crate::commands) fn warn_of_stopped(out: Out, status: &v1::Status, node: 
     }
 }
 
-/// Returns the volumes that leave `node` when it is drained. Its own volumes of global services stay.
+/// Returns the volumes that leave `node` when it is drained. Its own volumes of global services
+/// stay.
 fn movable<'a>(status: &'a v1::Status, node: &'a v1::Node) -> impl Iterator<Item = &'a v1::Volume> {
     volumes::on(status, &node.id).filter(|volume| !per_node::is_per_node(&volume.name))
 }

@@ -567,7 +567,7 @@ impl<'a> DataNotes<'a> {
         {
             pause = format!(" (the last pause was {})", duration(statistics.paused_ms));
         }
-        let volume = self.project.short_volume_name(volume);
+        let volume = self.project.short_volume_name(per_node::declared_name(volume));
         // Above this size, a volume's first backup does not start automatically.
         let large = size(COPY_UNASKED_BYTES_MAX);
 

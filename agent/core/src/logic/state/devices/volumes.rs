@@ -48,7 +48,8 @@ impl State {
     /// it comes, if there is one.
     ///
     /// # Errors
-    /// The name is that of another node's volume, or `node` is a device that does not need the data.
+    /// The name is that of another node's volume, or `node` is a device that does not need the
+    /// data.
     pub(in crate::logic::state) fn check_may_receive(
         &self,
         name: &str,

@@ -68,7 +68,8 @@ impl<'a> FreeCapacity<'a> {
             return Err("another task that uses its volume has not stopped yet".into());
         }
 
-        // The node must have its own volumes ready, and be able to attach the cloud disks of new ones.
+        // The node must have its own volumes ready, and be able to attach the cloud disks of new
+        // ones.
         let new_disks = self.count_new_disks(spec);
         let obstacle = |node: NodeId| match new_disks {
             0 => self.state.per_node_obstacle(service, spec, node),

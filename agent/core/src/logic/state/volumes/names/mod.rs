@@ -192,7 +192,8 @@ impl State {
         if name.starts_with('/') || !self.is_valid_volume_name(name, owner.map(|owner| owner.id)) {
             return CommandOutcome::refused("invalid", invalid_name(name));
         }
-        // An empty volume holds no server's data, but one on a device would keep its services there.
+        // An empty volume holds no server's data, but one on a device would keep its services
+        // there.
         if let Some(node) = node
             && owner.is_none_or(|owner| owner.id != node)
             && let Err(refused) = self.check_may_receive(name, node, None)
@@ -226,8 +227,8 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Whether a user may give the full name `name` to a volume on `node`. Besides plain names, that
-    /// is `NAME@NODE` with the name of that node.
+    /// Whether a user may give the full name `name` to a volume on `node`. Besides plain names,
+    /// that is `NAME@NODE` with the name of that node.
     pub(super) fn is_valid_volume_name(&self, name: &str, node: Option<NodeId>) -> bool {
         let node = node.and_then(|node| self.nodes.get(&node));
         let is_of_node = node.is_some_and(|node| per_node::belongs_to(name, &node.name));
