@@ -2,7 +2,7 @@
 //! difference for `disco plan`.
 
 use disco_model::{
-    base::units::duration,
+    base::{duration::DAY_MS, units::duration},
     cluster::{
         notice,
         settings::{BelowMin, Settings},
@@ -72,6 +72,10 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
         BelowMin::Pause => "pause",
         BelowMin::Keep => "keep",
     };
+    let device_absence = match settings.tolerated_absence_ms() {
+        ms if ms.is_multiple_of(DAY_MS) => format!("{} d", ms / DAY_MS),
+        ms => duration(ms),
+    };
     let fields = [
         ("managers", managers.to_string()),
         ("min_nodes", min_nodes.to_string()),
@@ -80,7 +84,7 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
         ("nodes", nodes.map_or("fixed".into(), |range| range.to_string())),
         ("max_launches_per_hour", max_launches_per_hour.to_string()),
         ("replace_after", replace_after_ms.map_or("never".into(), duration)),
-        ("device_absence", duration(settings.tolerated_absence_ms())),
+        ("device_absence", device_absence),
         ("notify", notify.as_deref().map_or("nobody".into(), notice::shown)),
         ("heartbeat", heartbeat.as_deref().map_or("none".into(), notice::shown)),
     ];
