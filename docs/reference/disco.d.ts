@@ -15,11 +15,11 @@
 // timers/promises, url, util and zlib (no Brotli). docs/reference/javascript.md has the details.
 //   crypto    has random values, MD5, SHA-1, SHA-2, HMAC, and the names, dates and fingerprints of an X509Certificate.
 //             It lacks ciphers, key pairs and their signatures (RS256), PBKDF2 and scrypt: use run("openssl", […]).
-//   Intl      has DateTimeFormat (all zones), NumberFormat, RelativeTimeFormat, ListFormat, PluralRules and Collator, in English and German.
+//   Intl      has DateTimeFormat (all zones), NumberFormat, RelativeTimeFormat, ListFormat, PluralRules and Collator (English and German).
 //             It lacks DisplayNames, DurationFormat, Locale and Segmenter.
 //   secret()  cannot be cut, hashed or encoded, so btoa(), Buffer and createHmac() refuse it. For an HMAC, use crypto.subtle.
 //             For Basic authentication, write fetch(`https://${encodeURIComponent(user)}:${secret("token")}@host/path`).
-// The types of all these come from your editor. Nothing here collides with the types of browsers or of Node, so an app may share the folder.
+// The types of all these come from your editor. Nothing here collides with the types of browsers or Node, so an app may share the folder.
 
 /** Waits `ms` milliseconds. Resolves with the number of seconds that passed. */
 declare function delay(ms: number): Promise<number>;
@@ -49,9 +49,8 @@ interface ExecOptions { stdin?: string; timeout?: Duration }
 interface ProgramResult { status: number | null; signal: number | null; stdout: string; stderr: string }
 /**
  * Calls `body` at this interval (at least 100 ms), or at the times of a schedule like "0 3 * * *", until stop().
- * Call every() only while cluster.js loads, in init()
- * or in configure(). The reason is that the script's process may end between two calls. The cluster keeps the timer, and the next process
- * must register `body` again while it starts. (cluster.js)
+ * Call it only while cluster.js loads, in init() or in configure(), because each new process of the script must register `body` again.
+ * (cluster.js)
  */
 declare function every(interval: Duration | { cron: string; zone?: string }, body: () => unknown | Promise<unknown>): { stop(): void };
 /**
@@ -108,7 +107,7 @@ declare class AwsProvider {
   static init(options: AwsOptions): Promise<AwsProvider>;
   readonly name: string;
   readonly kind: "aws";
-  /** Stands for the nodes' role, which the cluster has without this call too. `name` is only a label: IAM has the role as disco-CLUSTER-ID. */
+  /** Stands for the nodes' role, which the cluster has without this call too. `name` is only a label; IAM calls it disco-CLUSTER-ID. */
   role(options?: { name?: string }): Promise<AwsRole>;
   /** The same as `new FileStorage.S3({ …, provider: this })`. */
   storage(options?: { bucket?: string; role?: AwsRole }): Promise<S3Storage>;
@@ -192,7 +191,7 @@ declare class Cluster {
     max_nodes?: number;
     max_launches_per_hour?: number; // default 10; restarts of existing instances do not count
     /**
-     * launch machines while tasks find no room, and end those that were needless for `down_after` (default "10m"); null: off
+     * launch machines while tasks fit on no node, and end those that were needless for `down_after` (default "10m"); null: off
      * (docs/reference/load.md)
      */
     nodes?: { min: number; max: number; down_after?: Duration } | null;
@@ -206,8 +205,8 @@ declare class Cluster {
      */
     certificates?: "letsencrypt" | "staging" | string | { url: string; root?: string; email?: string };
     /**
-     * Who sets the DNS records of public names. By default, you set them yourself, and `null` returns to this default. With "route53", the
-     * cluster sets them in Route 53, and with "provider" through the module of a ScriptProvider. You can also pass functions, which it calls.
+     * Who sets the DNS records of public names: you (the default, or `null`), or the cluster, through "route53", the module of a
+     * ScriptProvider ("provider"), or your functions.
      * `addresses` gets a name and all its addresses. `text` gets a name and the texts of its TXT records; only wildcard names need it. An
      * empty list means that the records must be deleted. Neither function may resolve before the DNS provider's servers have the records
      * (docs/reference/public.md). (cluster.js)
@@ -215,8 +214,7 @@ declare class Cluster {
     dns?: null | "route53" | "provider" | ((name: string, addresses: string[]) => Promise<void>)
       | { addresses: (name: string, addresses: string[]) => Promise<void>; text?: (name: string, texts: string[]) => Promise<void> };
     /**
-     * The cluster posts a notice to this URL when a problem begins and when it ends (docs/guides/watching.md). The URL can be a Slack or
-     * Discord webhook, for example. `null` turns the notices off.
+     * A URL, like a Slack or Discord webhook, that gets a notice when a problem begins or ends (docs/guides/watching.md). `null`: off.
      */
     notify?: string | null;
     /** The cluster calls this URL once a minute while it has no problem, so that a watcher notices its death. `null` turns that off. */
@@ -303,8 +301,8 @@ declare class Cluster {
    * `backup.before`: a command that runs in the volume's service before each backup.
    * `backup.pause`: how long the services may be paused for a backup; default "10s", at most "5m". With 0, they are not paused.
    * `backup.skip`: patterns of files to leave out.
-   * `size`: the volume's size limit, at least "16MiB" (docs/reference/volumes.md). This needs root on the volume's node. Changing the
-   * size restarts the volume's services.
+   * `size`: the volume's size limit, at least "16MiB" (docs/reference/volumes.md). This needs root on the volume's node. Changing
+   * the size restarts the volume's services.
    * `disk`: on AWS, stores the volume on an EBS volume of this size, in whole GiB. That disk follows the volume's services to other machines
    * in its zone (docs/reference/aws.md). The option cannot change later, and excludes `size`, `mirrors` and `on_loss`.
    * With a deploy certificate, `disco apply` refuses a new or larger `disk`.
@@ -317,20 +315,21 @@ declare class Cluster {
   volume(name: string, options: { size?: Size; disk?: Size; mirrors?: 2; on_loss?: "wait" | { restore: Duration }; backup?: boolean | { every?: Duration; before?: (string | Secret)[]; pause?: Duration; skip?: string[] } }): void;
   /**
    * In configure() of the first project: how nodes build images. `disco apply` then no longer asks before such a build.
-   * Defaults: the `memory` that is free on the node, a `deadline` of "30m", and a `cache` of "5GiB" on each node. `image`: a pushed builder image.
-   * `user_namespace`: root of a build is an ordinary user of the node. Default: where the kernel allows it, but not in a cluster made by 5608299a or earlier.
+   * Defaults: the `memory` that is free on the node, a `deadline` of "30m", and a `cache` of "5GiB" on each node.
+   * `image`: a pushed builder image.
+   * `user_namespace`: root of a build is an ordinary user of the node. Default: where the kernel allows it (docs/reference/builds.md).
    */
   builds(options?: { image?: string; place?: { labels?: Record<string, string> }; memory?: Size; deadline?: Duration; cache?: Size; user_namespace?: boolean }): void;
   /**
    * In configure(): sets where the backups of this project's volumes are stored.
-   * Without `to`, a project uses the first project's place, or else another node.
+   * Without `to`, a project uses the first project's destination, or else another node.
    * `to`: "node" for another node, "s3" for a bucket that `disco` makes on AWS and that needs no key, or a bucket of yours.
    * A path like "/mnt/usb/disco" is a folder on a second disk of each volume's own node.
    * `endpoint`: the URL of the S3 service; default: Amazon's service in `region`. `region`: default "us-east-1".
    * `key`: a secret that contains ACCESS_KEY_ID:SECRET_ACCESS_KEY; default secret("s3").
    * `rate`: the speed limit of each backup, in bytes/s; default "20MiB".
-   * `keep`: a backup is deleted at this age, or earlier if its node lacks room; default "60d", from "1d" to "366d".
-   * `verify`: all of a repository is read back within this time; default "7d", and "62d" in a bucket.
+   * `keep`: how long backups stay, unless disk space runs out (docs/reference/backups.md); default "60d", from "1d" to "366d".
+   * `verify`: all of a repository is verified within this time; default "7d", and "62d" in a bucket.
    */
   backups(options: { to?: "node" | "s3" | `s3://${string}` | `/${string}`; endpoint?: string; region?: string; key?: Secret; rate?: Size; keep?: Duration; verify?: Duration }): void;
   /**
@@ -427,7 +426,7 @@ type EventName =
   | "volume.created" | "volume.removed" | "volume.restored" | "volume.deleted" // deleted: old data in the trash, which `text` names
   | "volume.moved" | "volume.not_moved" | "volume.not_copied" | "volume.not_restored" // `text` says where to, or why not
   | "volume.alone" | "volume.in_step" // its mirror has fallen behind, or has caught up
-  | "volume.not_compared" // a mirror of release 88f832cc has lost its chance to be compared
+  | "volume.not_compared" // a mirror's two copies can no longer be compared
   | "node.room" // a node that is low on disk space has deleted images or build caches; `text` says which
   | "managers.changed" // `text` names the nodes that vote now
   | "image.pushed" | "image.removed"
@@ -577,7 +576,7 @@ interface ServiceSpec {
    */
   sleep?: Duration;
   /**
-   * `size`: the most that a node keeps of each task's output (default "4MiB", at least "64KiB").
+   * `size`: the most that a node keeps of each task's output (at least "64KiB"). By default, all logs share the node's budget.
    * `to`: also sends the output to "https://…" or to syslog, like "syslog+tls://HOST:PORT". See docs/reference/logs.md.
    */
   logs?: { size?: Size; to?: string | Secret; headers?: Record<string, string | Secret | (string | Secret)[]>; tag?: string; facility?: string; root?: string;
@@ -625,8 +624,7 @@ interface ServiceSpec {
    * "*.example.org" matches every direct subdomain. In a list of names, the other names redirect to the first. With `true`, the service has
    * no name, and clients use the nodes' addresses.
    * In `routes`, each name answers by itself, and the options beside `routes` are defaults (docs/reference/public.md).
-   * `certificate`: a secret with your own certificate and its key, as PEM. Without it, the cluster orders a certificate
-   * (docs/reference/public.md).
+   * `certificate`: a secret with your own certificate and its key, as PEM. Without it, the cluster orders one.
    * `if_exposed`: in a stack, an image without a port is only a warning.
    * `restrictions`: written by Disco. The routes that these names replace, whose passwords, address lists and `auth` they get.
    */
@@ -738,8 +736,8 @@ interface ServiceSpec {
 }
 /**
  * In a hook, rollback() marks the version as failed. It throws if the service has gone back already, or would return to a failed version.
- * exec() runs a program in one task, like run() on the leader. scale(), restart(), rollback(), remove() and exec() work only after configure(). The effect of scale() lasts until the next `disco apply`. For a
- * service with a schedule, restart() begins a run now, and scale(0) pauses it.
+ * exec() runs a program in one task, like run() on the leader. scale(), restart(), rollback(), remove() and exec() work only after
+ * configure(). scale() lasts until the next `disco apply`. With a schedule, restart() begins a run now, and scale(0) pauses it.
  */
 interface Service { readonly name: string; toString(): string; scale(replicas: number): Promise<void>; restart(): Promise<void>; rollback(): Promise<void>; remove(): Promise<void>; status(): Promise<ServiceStatus>; logs(options?: LogsOptions): Promise<LogLine[]>; exec(program: string, args?: string[], options?: ExecOptions): Promise<ProgramResult>; exec(command: string[], options?: ExecOptions): Promise<ProgramResult> }
 /** `tail`: how many of the newest lines (default 100, at most 1000). `since`: only lines younger than this. */
@@ -753,8 +751,8 @@ interface NodeUsage {
   requests: { service: string; per_second: number | null; errors_percent: number | null }[];
 }
 /**
- * `disco service ls --json` prints the same objects. `healthy`: number of tasks that are running, asleep or have ended as intended, except on lost
- * nodes.
+ * `disco service ls --json` prints the same objects. `healthy`: number of tasks that are running, asleep or have ended as intended, except
+ * on lost nodes.
  */
 interface ServiceStatus {
   name: string; project: string; desired: number; running: number; asleep: number; healthy: number; version: number; command: string[];
@@ -827,7 +825,7 @@ interface Hooks {
 //   leader(cluster, node)                 runs once when this node becomes the leader, and again when the cluster gets a changed script
 //   follower(cluster, node)               this node is no longer the leader
 // `disco plan` warns of other exports, and refuses a misspelt `configure`.
-// The process that runs cluster.js may end between two calls, and its variables are lost then. So keep state in cluster.key().
+// Variables may be lost between two calls, so keep state in cluster.key().
 
 /** "auto", which a Compose service without `restart` gets, is "on-failure" for servers and workers, and "never" for jobs. */
 type RestartPolicy = "always" | "on-failure" | "never" | "auto";
