@@ -1,17 +1,20 @@
 //! Answers the reports of devices, and wakes a device when the answer would be different.
 //!
 //! An idle device does not ask for its orders. So the leader remembers a fingerprint of each
-//! device's last answer, and compares it after each change of the state. One change can concern any
-//! device, so the leader goes through all of them, a few at a time.
+//! device's last answer, and compares it after each change of the state. Most commands can concern any
+//! device, so a *round* of checks goes through all of them, a few at a time. The commands that a
+//! rollout makes for each device begin no round, or its work would grow with the square of the fleet.
 
-use crate::logic::replica::Replica;
+use crate::logic::{replica::Replica, state::State};
 use disco_model::{
     base::{codec, ids::NodeId},
+    command::Command,
     io::Effect,
     query::{Answer, LogFacts},
+    services::service_record::LateStep,
 };
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ops::Bound::{Excluded, Unbounded},
 };
 
@@ -19,14 +22,20 @@ use std::{
 /// a thousand devices takes about half a second.
 const CHECKS_AT_ONCE: usize = 32;
 const CHECK_PAUSE_MS: u64 = 15;
+/// A command about one device may still affect others, for example by making a service ready. So a
+/// round follows after this time.
+const LATE_ROUND_AFTER_MS: u64 = 5_000;
 
 /// What the leader has told the devices.
 #[derive(Debug, Default)]
 pub(in crate::logic::replica) struct DeviceAnswers {
     /// The last answer to each device that has not been woken since.
     told: BTreeMap<NodeId, Told>,
-    /// The value of `NodeTasks::changes` when the current round of checks began.
+    /// The value of `NodeTasks::changes` up to which all changes are taken care of.
     changes: u64,
+    /// The devices that commands were about, which are checked out of turn.
+    concerned: BTreeSet<NodeId>,
+    late_round_at: Option<u64>,
     /// How many checks remain in that round. A new round continues after `last_checked`, so that
     /// frequent changes cannot keep a device from its turn.
     checks_left: usize,
@@ -47,10 +56,25 @@ impl DeviceAnswers {
         (self.checks_left > 0).then_some(self.next_check_at)
     }
 
+    /// Records that one change of the state was a command about just these `devices`.
+    pub(in crate::logic::replica) fn record_change_of(&mut self, devices: Vec<NodeId>, now: u64) {
+        self.changes += 1;
+        self.concerned.extend(devices);
+        self.late_round_at.get_or_insert(now + LATE_ROUND_AFTER_MS);
+    }
+
+    /// Returns the devices to check now.
+    fn take_due(&mut self, changes: u64, now: u64) -> BTreeSet<NodeId> {
+        let mut due = std::mem::take(&mut self.concerned);
+        due.retain(|device| self.told.contains_key(device));
+        due.extend(self.take_turns(changes, now));
+        due
+    }
+
     /// Returns the devices whose turn it is. Begins a new round if the state has changed.
-    fn take_due(&mut self, changes: u64, now: u64) -> Vec<NodeId> {
-        if self.changes != changes {
-            (self.changes, self.checks_left) = (changes, self.told.len());
+    fn take_turns(&mut self, changes: u64, now: u64) -> Vec<NodeId> {
+        if self.changes != changes || self.late_round_at.is_some_and(|at| at <= now) {
+            (self.changes, self.checks_left, self.late_round_at) = (changes, self.told.len(), None);
         }
         if self.checks_left == 0 || now < self.next_check_at {
             return Vec::new();
@@ -77,6 +101,25 @@ impl DeviceAnswers {
         self.told.insert(device, told);
         told.index
     }
+}
+
+/// If `command` is only about certain devices or their tasks, returns these devices. `state` is the
+/// state before the command.
+pub(in crate::logic::replica) fn devices_concerned(
+    command: &Command,
+    state: &State,
+) -> Option<Vec<NodeId>> {
+    let nodes = match command {
+        Command::TaskSeen { node, .. }
+        | Command::TaskPlace { node, .. }
+        | Command::NodeState { node, .. }
+        | Command::NodeBoot { node, .. }
+        | Command::DeviceProgram { node, .. } => vec![*node],
+        Command::TaskStop(task) | Command::TaskForget(task) => vec![state.tasks.get(task)?.node],
+        Command::ServiceLateUpdate { step: LateStep::Turn(nodes), .. } => nodes.clone(),
+        _ => return None,
+    };
+    nodes.iter().all(|node| state.is_device(*node)).then_some(nodes)
 }
 
 impl Replica {

@@ -349,6 +349,7 @@ impl Replica {
             .topic();
         let sets_clock_back = matches!(proposal.command, Command::ClockSetBack(_));
         let is_state_check = proposal.command == Command::StateCheck;
+        let devices = super::devices::waking::devices_concerned(&proposal.command, &self.state);
         let stamp_ms = proposal.stamp_ms;
         let from = stamp_ms.max(self.state.stamp_ms);
 
@@ -376,6 +377,9 @@ impl Replica {
         if !matches!(topic, CommandTopic::Keys(_)) {
             self.plan_soon();
             self.tasks.orders_changed();
+            if let (Some(devices), Some(leading)) = (devices, &mut self.leading) {
+                leading.devices.record_change_of(devices, self.now.mono);
+            }
         }
 
         // Answer the waiting client. If the term differs, another leader's entry has replaced its
