@@ -57,11 +57,18 @@ impl SavedFiles {
     }
 
     /// The numbers of the volumes in the last orders, by their names. The newest task counts.
-    pub(super) fn volumes(&self) -> BTreeMap<String, u64> {
-        let orders = self.0.data_dir.assignment(&self.0.sealer).ok().flatten().unwrap_or_default();
+    ///
+    /// # Errors
+    /// The orders cannot be read. Damaged orders count as none, because no retry repairs them.
+    pub(super) fn volumes(&self) -> Result<BTreeMap<String, u64>, DataDirError> {
+        let orders = match self.0.data_dir.assignment(&self.0.sealer) {
+            Err(DataDirError::Damaged { .. }) => None,
+            orders => orders?,
+        };
+        let orders = orders.unwrap_or_default();
         let mounts = orders.tasks.iter().flat_map(|it| it.spec.stateful_mounts().zip(&it.volumes));
         let named = mounts.filter(|(name, number)| !name.starts_with('/') && **number != 0);
-        named.map(|(name, number)| (name.to_owned(), *number)).collect()
+        Ok(named.map(|(name, number)| (name.to_owned(), *number)).collect())
     }
 }
 

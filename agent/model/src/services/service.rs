@@ -514,6 +514,11 @@ impl ServiceSpec {
         self.stateful_mounts().any(per_node::is_pattern)
     }
 
+    /// Whether the service is global, and has a volume or a writable folder on each node.
+    pub fn has_data_on_each_node(&self) -> bool {
+        self.has_per_node_volumes() || self.exclusive_folders().next().is_some()
+    }
+
     /// Returns the name of each mounted volume, so that the caller can replace it.
     pub fn volume_names_mut(&mut self) -> impl Iterator<Item = &mut String> {
         let mounts = self.container.iter_mut().flat_map(|container| &mut container.mounts);
@@ -549,8 +554,6 @@ impl ServiceSpec {
         };
         let needs_exclusive_data =
             self.stateful_mounts().next().is_some() && self.update.shares_data.is_none();
-        let needs_exclusive_data =
-            needs_exclusive_data || self.exclusive_folders().next().is_some();
         !self.ports.iter().any(is_bound_to_node)
             && !uses_node_network
             && self.network_owner().is_none()
@@ -763,6 +766,7 @@ impl ServiceSpec {
             (true, None) if update.insists_on_start_first() => {
                 "start-first, also if memory is short"
             }
+            (true, None) if self.is_from_compose() && self.has_data_on_each_node() => "stop-first",
             (true, None) => "start-first",
             (false, _) => "stop-first",
         };

@@ -31,6 +31,7 @@ use futures_lite::future::or;
 use proto::{Channel, ChannelLimits, v1, wire::refusal::code_of};
 use std::{
     collections::BTreeMap,
+    io::ErrorKind,
     ops::ControlFlow,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -211,14 +212,20 @@ impl CatchUp {
     }
 
     /// Lists this device's volumes, from its saved orders and from the runner's folders.
+    ///
+    /// # Errors
+    /// One of them cannot be listed. The device must then try again, because it can name its
+    /// volumes only once.
     #[allow(clippy::disallowed_methods, reason = "reads in the disk queue")]
-    async fn volumes(&self) -> DeviceVolumes {
+    async fn volumes(&self) -> Result<DeviceVolumes, KeysError> {
         let saved = self.saved.clone();
-        let used = self.disk.run(move || saved.volumes()).await.unwrap_or_default();
+        let used = self.disk.run(move || saved.volumes()).await;
+        let used = used.ok_or_else(|| KeysError::Volumes(ErrorKind::Interrupted.into()))??;
         let measured = proto::with_timeout(MEASURED_WITHIN, self.runner.disk_use()).await;
-        let folders = measured.and_then(Result::ok).unwrap_or_default();
+        let measured = measured.unwrap_or_else(|| Err(ErrorKind::TimedOut.into()));
+        let folders = measured.map_err(KeysError::Volumes)?;
         let folders = folders.iter().filter(|item| item.kind == "volume");
-        with_unused(used, folders.map(|item| item.name.as_str()))
+        Ok(with_unused(used, folders.map(|item| item.name.as_str())))
     }
 
     /// Gets a certificate from the manager at `address`, which must belong to `trust.ca`, and saves
@@ -231,7 +238,7 @@ impl CatchUp {
         trust: FleetTrust,
     ) -> Result<bool, KeysError> {
         let is_new_cluster = self.keys.trust.identity().is_some_and(|own| own.cluster != cluster);
-        let volumes = if is_new_cluster { self.volumes().await } else { DeviceVolumes::default() };
+        let volumes = if is_new_cluster { self.volumes().await? } else { DeviceVolumes::default() };
         let request = v1::ReadmitRequest {
             csr: disco_pki::new_csr(&self.key).map_err(KeysError::Renewal)?,
             volumes: volumes.used.into_iter().collect(),

@@ -41,6 +41,8 @@ pub(super) enum KeysError {
     NoCertificate,
     #[error("the current certificate does not belong to a node")]
     NotOfNode,
+    #[error("cannot list the volumes of this device")]
+    Volumes(#[source] std::io::Error),
     #[error("no leader is known")]
     NoLeader,
     #[error("{}", .0.message())]

@@ -13,6 +13,7 @@ use super::{
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{
+    base::per_node,
     cluster::program::FEATURE_LEVEL_MIN,
     io::Input,
     projects::secret,
@@ -341,7 +342,9 @@ impl Client {
             return Some(old_runner_message());
         }
         let has_partial_data = order.ended_imports.values().any(|import| import.is_unfinished());
-        (has_partial_data && self.runner_feature_level < 14).then(|| LACKS_FEATURE.to_owned())
+        let has_per_node_volume = order.spec.stateful_mounts().any(per_node::is_per_node);
+        ((has_partial_data || has_per_node_volume) && self.runner_feature_level < 14)
+            .then(|| LACKS_FEATURE.to_owned())
     }
 
     /// Remembers which uploads this order lacks, so that they can be added to the runner's report.

@@ -58,7 +58,7 @@ const NOW: Capacity = Capacity {
     public_names: limits::PUBLIC_NAMES_MAX,
 };
 
-/// The limits of a cluster that has devices.
+/// The limits of a cluster that has devices, or volumes of removed ones.
 const FLEET: Capacity = Capacity {
     removed_nodes: limits::FLEET_REMOVED_NODES_KEPT,
     tasks: limits::FLEET_TASKS_MAX,
@@ -95,7 +95,12 @@ const BEFORE: Capacity = Capacity {
 
 impl State {
     pub(crate) fn capacity(&self) -> &'static Capacity {
-        if self.allows(kinds::DEVICES) && self.devices().next().is_some() {
+        // The volumes of removed devices stay, and may exceed the usual limits.
+        let is_fleet = || {
+            self.devices().next().is_some()
+                || self.volumes().any(|(_, volume)| volume.removed_device.is_some())
+        };
+        if self.allows(kinds::DEVICES) && is_fleet() {
             &FLEET
         } else if self.allows(kinds::CAPACITY) {
             &NOW

@@ -1,6 +1,9 @@
 //! Tests what devices need of a CA rotation, and of the restore of their cluster.
 
-use super::{placement::named, volumes::collector};
+use super::{
+    placement::{labelled, named},
+    volumes::collector,
+};
 use crate::{
     support::{
         cluster::{Cluster, container},
@@ -227,6 +230,9 @@ fn a_returning_device_keeps_the_volumes_that_the_backup_lacks() {
     assert_eq!(names.map(|name| number(&new, name)), expected);
     assert_eq!(number(&new, "archive@shop2"), Some(81));
     assert_eq!(number(&new, "sales@shop2"), None);
+    for name in ["pictures", "archive@shop2"] {
+        assert_eq!(new.state.volume(name).and_then(|it| it.is_filled), Some(true), "{name}");
+    }
 }
 
 #[test]
@@ -266,5 +272,20 @@ fn only_a_device_tries_its_seeds_before_the_addresses_that_it_has_learned() {
         let mut node = World::boot(config, Default::default(), now, Default::default());
         node.advance(1_000);
         assert_eq!(node.tried.first(), Some(first));
+    }
+}
+
+#[test]
+fn a_service_that_was_placed_before_its_server_joined_is_restored_like_any_other() {
+    for mut old in [Cluster::new(1), fleet()] {
+        old.run("db", labelled(container("a", 1), "disk", "ssd"));
+        old.run("reader", labelled(with("a", &["/srv/prices"]), "disk", "ssd"));
+        old.label(1, "disk", "ssd");
+        old.settle();
+        assert!(!old.state.is_device_service("db", old.service("db").spec()));
+
+        let mut backup = backup(&old);
+        backup.state.make_drill();
+        assert_eq!(Vec::from_iter(backup.state.services.keys()), ["db", "reader"]);
     }
 }

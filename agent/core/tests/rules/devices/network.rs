@@ -313,3 +313,20 @@ fn the_leader_relays_between_a_device_and_a_hidden_server_but_not_between_device
     let relays = |(first, second)| table.relays_between(NodeId(first), NodeId(second));
     assert_eq!([(2, 4), (4, 3), (2, 3), (5, 4)].map(relays), [true, true, false, false]);
 }
+
+#[test]
+fn the_plan_names_what_devices_can_reach_before_the_first_one_enrols() {
+    let mut cluster = Cluster::new(1);
+    let page = on_each("site", "shop", member());
+    let plan = |cluster: &Cluster| {
+        let services = [("hub".into(), member()), ("page".into(), page.clone())].into();
+        let declaration = Declaration { services, ..Declaration::default() };
+        let (project, files) = (ProjectName::FIRST, Default::default());
+        format!("{:?}", plan::changes(&cluster.state, &project, &declaration, &files, false))
+    };
+    assert!(plan(&cluster).contains("its devices can reach `hub` on the servers"));
+
+    cluster.run("page", page.clone());
+    cluster.label(1, "site", "shop");
+    assert!(!plan(&cluster).contains("reach"), "the label was meant for a server");
+}

@@ -10,7 +10,8 @@ use crate::{
 };
 use disco_core::logic::{plan, state::CommandOutcome};
 use disco_model::{
-    base::{digest::Digest, ids::NodeId},
+    base::{digest::Digest, ids::NodeId, limits::VOLUMES_MAX},
+    cluster::node::ROLE_LABEL,
     command::Command,
     projects::{project::ProjectName, script::Declaration},
     services::{
@@ -419,4 +420,48 @@ fn the_backups_of_a_removed_device_are_no_problem_and_go_with_their_volume() {
     assert_eq!(change(cluster, remove), CommandOutcome::Done);
     assert_eq!(names(cluster), ["buffer@shop3"]);
     assert_eq!(cluster.state.orphaned_repositories().count(), 1);
+}
+
+#[test]
+fn before_the_first_device_only_its_role_gives_a_service_the_volumes_and_warnings_of_devices() {
+    for (key, value, is_for_devices) in [("gpu", "true", false), (ROLE_LABEL, "device", true)] {
+        let mut agent = labelled(global_with("a", &[]), key, value);
+        let image_volumes = Some(ImageVolumes::At(vec!["/db".into()]));
+        agent.container.as_mut().unwrap().image_volumes = image_volumes;
+        let mut till = labelled(with("a", &[]), key, value);
+        till.placement = Some(Placement { at_most_one: true, ..Placement::default() }.into());
+
+        let cluster = &mut Cluster::new(1);
+        let plan = apply(cluster, &[("agent", agent), ("till", till)], None).unwrap();
+        assert_eq!(cluster.service("agent").spec().has_per_node_volumes(), is_for_devices);
+        assert_eq!(plan.contains("`at_most_one` does not apply"), is_for_devices, "{plan}");
+    }
+}
+
+#[test]
+fn the_limits_of_a_fleet_last_as_long_as_a_removed_device_has_a_volume() {
+    let cluster = &mut Cluster::with_devices(1);
+    cluster.run("till", labelled(with("a", &["sales"]), "site", "shop2"));
+    cluster.apply(Command::NodeRemove(NodeId(2)));
+    let create = |cluster: &mut Cluster, number: usize| {
+        change(cluster, Create { name: format!("v{number}"), node: None })
+    };
+    for number in 0..=VOLUMES_MAX {
+        assert_eq!(create(cluster, number), CommandOutcome::Done);
+    }
+
+    assert_eq!(change(cluster, Remove { name: "sales".into(), used: true }), CommandOutcome::Done);
+    assert_eq!(code(&create(cluster, VOLUMES_MAX + 1)), "limit");
+}
+
+#[test]
+fn a_global_service_with_a_folder_stops_first_only_once_the_upgrade_is_finished() {
+    for (kinds_allowed, tasks) in [(13, 2), (14, 1)] {
+        let cluster = &mut Cluster::new(1);
+        cluster.state.kinds_allowed = Some(kinds_allowed);
+        cluster.run("agent", global_with("a", &["/srv/data"]));
+        cluster.set("agent", global_with("b", &["/srv/data"]));
+        (0..5).for_each(|_| drop(cluster.plan()));
+        assert_eq!(cluster.state.tasks_of("agent").count(), tasks, "kind {kinds_allowed}");
+    }
 }

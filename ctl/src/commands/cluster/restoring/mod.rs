@@ -115,7 +115,9 @@ async fn until_started(
         // Skip the temporary services of one-off runs, such as `disco run` creates.
         let is_one_off = service_of_one_off(&service.name).is_some();
         let record = backup_state.services.get(&service.name);
-        if is_one_off || record.is_some_and(|record| backup_state.is_for_devices(record)) {
+        if is_one_off
+            || record.is_some_and(|it| backup_state.is_device_service(&it.name, it.spec()))
+        {
             continue;
         }
         // `roll` is the state of the service's rolling update. `Stopped` means that it has failed.

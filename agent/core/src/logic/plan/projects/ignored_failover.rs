@@ -16,7 +16,7 @@ pub fn ignored_failover_options(
 ) -> Vec<String> {
     let mut warnings = BTreeSet::new();
     for (service, spec) in &declared.services {
-        let is_on_devices = state.has_devices_for(service, spec);
+        let is_on_devices = state.is_device_service(service, spec);
         if is_on_devices && spec.is_at_most_one() {
             warnings.insert(format!(
                 "service {}: `at_most_one` does not apply on devices, whose tasks keep running \

@@ -135,7 +135,8 @@ impl<'a> Update<'a> {
     fn tries_to_start_first(&self) -> bool {
         let Update { state, name, spec, .. } = *self;
         // The service may have something that cannot exist twice, such as a host port.
-        if !spec.update.start_first || !spec.may_start_first() {
+        if !spec.update.start_first || !spec.may_start_first() || state.has_exclusive_folders(spec)
+        {
             return false;
         }
         // Files can be moved from the old container into a new volume only after it has stopped.

@@ -164,7 +164,7 @@ impl State {
     pub fn unrecorded_paths(&self) -> BTreeSet<String> {
         self.specs_in_use()
             // A device keeps its own files through a restore.
-            .filter(|(service, spec)| !self.may_run_on_devices(&service.name, spec))
+            .filter(|(service, spec)| !self.has_devices_for(&service.name, spec))
             .flat_map(|(_, spec)| spec.host_paths())
             .filter(|(path, _)| !exists_on_every_machine(path) && self.volume(path).is_none())
             .map(|(path, _)| path.to_owned())
@@ -197,7 +197,7 @@ impl State {
         let volumes = volumes.map(|(name, _)| name).filter(|name| self.is_volume_missing(name));
         items.extend(volumes.map(MissingItem::of_volume));
         // The paths of a device are not those of a server, even if they have the same names.
-        if self.may_run_on_devices(service, spec) {
+        if self.has_devices_for(service, spec) {
             return items;
         }
         for (path, _is_writable) in spec.host_paths() {

@@ -157,7 +157,7 @@ impl State {
         };
         let spec = service.spec();
         // Its tasks are still running, and the wait would stop them.
-        if self.is_for_devices(service) {
+        if self.has_devices_for(&service.name, spec) {
             return false;
         }
         let has_dependencies = spec.after.is_some();

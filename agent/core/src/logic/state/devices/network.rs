@@ -7,7 +7,7 @@
 use crate::logic::state::{State, TaskTable};
 use disco_model::{
     base::ids::NodeId,
-    cluster::node::{NodeRecord, NodeState, ROLE_LABEL, Role},
+    cluster::node::{NodeRecord, NodeState},
     network::link::LinkTable,
     services::{
         service::{Replicas, ServiceSpec},
@@ -133,21 +133,5 @@ impl State {
     pub(in crate::logic::state) fn address_to_dial(&self, node: NodeId) -> Option<String> {
         let node = self.nodes.get(&node)?;
         Some(if node.is_device() { String::new() } else { node.address.clone() })
-    }
-
-    /// Whether the service with this stored or planned `spec` is one of devices. The ports that it
-    /// publishes then open only where its tasks run, and not in a cloud's firewall.
-    ///
-    /// A placement that no node satisfies yet may be meant for a future server. It counts only in a
-    /// cluster that expects devices.
-    pub(crate) fn is_device_service(&self, name: &str, spec: &ServiceSpec) -> bool {
-        let expects_devices = || {
-            spec.labels.contains_key(ROLE_LABEL)
-                || self.devices().next().is_some()
-                || self.tokens.values().any(|token| token.role == Role::Device)
-        };
-        let suits_server = || self.indexed_servers().any(|node| self.may_run(node, name, spec));
-        self.may_run_on_devices(name, spec)
-            && if suits_server() { self.has_devices_for(name, spec) } else { expects_devices() }
     }
 }

@@ -4,6 +4,15 @@
 //! selects devices depends on the nodes, so that is decided once, when the placement is applied, and
 //! is stored in `ServiceRecord::device_versions`. Otherwise the loss of the server with the label
 //! `disk=ssd` would send its database to a device that claims that label.
+//!
+//! Three predicates tell whether a service concerns devices. Each implies the one before it:
+//!
+//! - `may_run_on_devices`: may a device ever get it? This stored decision guards the secrets. It is
+//!   also true for a service that was placed before the server with its label joined.
+//! - `is_device_service`: is it meant for devices, even if none has enrolled yet? This decides its
+//!   ports, the plan's warnings, and what a drill or the wait after a restore leaves out.
+//! - `has_devices_for`: does one of the present devices admit it? This decides the rules for its
+//!   tasks and their data, as in a rollout, a failover or a restore.
 
 use crate::logic::{
     kinds,
@@ -109,6 +118,34 @@ impl State {
     pub(crate) fn has_devices_for(&self, service: &str, spec: &ServiceSpec) -> bool {
         self.may_run_on_devices(service, spec)
             && self.devices().any(|node| self.admits(node, service, spec))
+    }
+
+    /// Whether the cluster has a server that may run the service.
+    pub(crate) fn has_servers_for(&self, service: &str, spec: &ServiceSpec) -> bool {
+        self.indexed_servers().any(|node| self.may_run(node, service, spec))
+    }
+
+    /// Whether the service with this stored or planned `spec` is one of devices. The ports that it
+    /// publishes then open only where its tasks run, and not in a cloud's firewall.
+    pub fn is_device_service(&self, service: &str, spec: &ServiceSpec) -> bool {
+        self.expects_devices_for(service, spec)
+            && (!self.has_servers_for(service, spec) || self.has_devices_for(service, spec))
+    }
+
+    /// Whether devices may run the service, and are to be expected. In a cluster that expects none,
+    /// a placement is meant for a future server, unless it requires the role of a device.
+    pub(in crate::logic::state) fn expects_devices_for(
+        &self,
+        service: &str,
+        spec: &ServiceSpec,
+    ) -> bool {
+        self.may_run_on_devices(service, spec)
+            && (spec.labels.contains_key(ROLE_LABEL) || self.expects_devices())
+    }
+
+    /// Whether the cluster has a device, or a token for one.
+    pub(super) fn expects_devices(&self) -> bool {
+        self.devices().next().is_some() || self.tokens.values().any(|it| it.role == Role::Device)
     }
 
     /// Tells the user why the service's placement admits none of the nodes that have its labels.

@@ -10,7 +10,7 @@ use disco_model::{
         device_release::{
             DeviceProgram, DeviceRelease, ProgramOrder, ProgramReport, ProgramStep, Programs,
         },
-        node::{NodeRecord, NodeState, Role},
+        node::{NodeRecord, NodeState},
     },
     command::Command,
 };
@@ -155,9 +155,8 @@ impl State {
     /// The programs that managers must store, so that any leader can upgrade a device or take its
     /// upgrade back. Empty while the cluster has no device, and no token for one.
     pub fn programs_for_devices(&self) -> Vec<String> {
-        let has_token = self.tokens.values().any(|token| token.role == Role::Device);
         match &self.device_release {
-            Some(release) if has_token || self.devices().next().is_some() => {
+            Some(release) if self.expects_devices() => {
                 release.programs.values().chain(release.previous.values()).cloned().collect()
             }
             _ => Vec::new(),

@@ -17,7 +17,7 @@ use disco_model::{
         fleet::{DeviceVolumes, FleetRecord},
         node::{NodeRecord, NodeState},
     },
-    services::{service_record::ServiceRecord, task::TaskRecord},
+    services::task::TaskRecord,
     volumes::volume::VolumeRecord,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,11 +59,6 @@ impl ClusterBackup {
 }
 
 impl State {
-    /// Whether the newest version of `service` is placed on devices.
-    pub fn is_for_devices(&self, service: &ServiceRecord) -> bool {
-        self.may_run_on_devices(&service.name, service.spec())
-    }
-
     /// Drops the records of all devices, and of their tasks and volumes.
     fn forget_devices(&mut self) {
         let tasks = self.tasks.values().filter(|task| self.is_device(task.node));
@@ -80,7 +75,8 @@ impl State {
 
     /// Takes the devices, their services and the fleet key out of a backup that is for a drill.
     pub(in crate::logic::state) fn leave_devices_out(&mut self) {
-        let for_devices = self.services.values().filter(|service| self.is_for_devices(service));
+        let services = self.services.values();
+        let for_devices = services.filter(|it| self.is_device_service(&it.name, it.spec()));
         let names = BTreeSet::from_iter(for_devices.map(|service| service.name.clone()));
         self.services.retain(|name, _| !names.contains(name));
         self.forget_devices();
@@ -172,7 +168,8 @@ impl State {
 
     fn claim_volume(&mut self, node: NodeId, name: String, number: u64) {
         if self.may_claim_volume(node, &name, number) {
-            let record = VolumeRecord::new(node, self.stamp_ms, number);
+            let mut record = VolumeRecord::new(node, self.stamp_ms, number);
+            record.is_filled = Some(true);
             self.volumes.get_or_insert_default().by_name.insert(name.clone(), record);
             self.attach_backups_to_volume(&name, None);
             self.event("volume.created", &name, "found on its device after the restore");

@@ -123,7 +123,7 @@ impl State {
             return;
         }
         let is_concerned = |(name, spec): &(&String, &ServiceSpec)| {
-            spec.replicas == Replicas::EveryNode && self.may_run_on_devices(name, spec)
+            spec.replicas == Replicas::EveryNode && self.expects_devices_for(name, spec)
         };
         let concerned = declaration.services.iter().filter(is_concerned);
         let mut names: Vec<String> = concerned.map(|(name, _)| name.clone()).collect();

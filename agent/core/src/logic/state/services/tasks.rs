@@ -222,6 +222,13 @@ impl State {
         })
     }
 
+    /// Whether the old and the new task of a global service must not run together, because both
+    /// would write to a folder of their node. That holds only once the upgrade to kind 14 is
+    /// finished, because until then the node does not fetch the new image in advance.
+    pub(crate) fn has_exclusive_folders(&self, spec: &ServiceSpec) -> bool {
+        self.allows(kinds::DEVICES) && spec.exclusive_folders().next().is_some()
+    }
+
     /// Whether an update of `service` may have to stop its old task on `node` before it starts the
     /// new task. If so, the new task usually runs on the same node, and it pays to download its
     /// image there in advance.
@@ -240,8 +247,7 @@ impl State {
 
         // By default, a Compose service stops its old task first, as it does under Docker.
         let is_compose_default = !spec.update.start_first && spec.is_from_compose();
-        let has_data_on_each_node = self.allows(kinds::DEVICES)
-            && (spec.has_per_node_volumes() || spec.exclusive_folders().next().is_some());
+        let has_data_on_each_node = self.allows(kinds::DEVICES) && spec.has_data_on_each_node();
         needs_volume_on_node
             || has_data_on_each_node
             || reserves_resources

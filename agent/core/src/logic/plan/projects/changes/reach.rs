@@ -43,8 +43,16 @@ fn reach<'a>(state: &State, specs: &Specs<'a>) -> BTreeSet<(&'a str, &'a str)> {
     // A service that shares another's network namespace has that one's address and connections.
     let owner =
         |name: &'a str| specs.get(name).and_then(|&spec| spec.network_owner()).unwrap_or(name);
-    let (of_devices, of_servers): (Specs, Specs) =
-        specs.iter().partition(|(name, spec)| state.is_device_service(name, spec));
+    // No plan is shown when the first device enrols, so a service that waits for a node counts too.
+    // The plan for a new cluster does not know its servers yet.
+    let awaits_node = |name: &str, spec: &ServiceSpec| {
+        !state.nodes.is_empty()
+            && state.may_run_on_devices(name, spec)
+            && !state.has_servers_for(name, spec)
+    };
+    let (of_devices, of_servers): (Specs, Specs) = specs
+        .iter()
+        .partition(|(name, spec)| state.is_device_service(name, spec) || awaits_node(name, spec));
 
     let mut pairs = BTreeSet::new();
     for (caller, spec) in of_devices {

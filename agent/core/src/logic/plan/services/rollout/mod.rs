@@ -404,8 +404,7 @@ fn must_stop_first(state: &State, service: &ServiceRecord) -> bool {
     }
 
     // A global service has its data on the very node on which the new task starts.
-    if (!may_share_data && spec.has_per_node_volumes()) || spec.exclusive_folders().next().is_some()
-    {
+    if (!may_share_data && spec.has_per_node_volumes()) || state.has_exclusive_folders(spec) {
         return true;
     }
 

@@ -96,7 +96,7 @@ impl State {
         let mut mounts = spec.container.iter().flat_map(|container| &container.mounts);
         if spec.has_per_node_volumes()
             && let Some(folder) = mounts.find_map(|mount| mount.location_in_volume())
-            && !self.may_run_on_devices(name, spec)
+            && !self.expects_devices_for(name, spec)
         {
             let (service, source) = (project.short_name(name).into_owned(), folder.root.clone());
             return Err(FolderError::SeveralWriters { service, source }.into());

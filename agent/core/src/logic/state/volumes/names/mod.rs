@@ -187,7 +187,7 @@ impl State {
         if self.volume(name).is_some() {
             return CommandOutcome::because(RefusalReason::VolumeExists { volume: name.into() });
         }
-        let owner = self.nodes.values().find(|it| per_node::belongs_to(name, &it.name));
+        let owner = self.node_of_name(name);
         let node = node.or(owner.map(|owner| owner.id));
         if name.starts_with('/') || !self.is_valid_volume_name(name, owner.map(|owner| owner.id)) {
             return CommandOutcome::refused("invalid", invalid_name(name));

@@ -6,6 +6,7 @@
 use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
     base::{ids::NodeId, per_node, shell},
+    cluster::node::NodeRecord,
     projects::script::Declaration,
     services::{service::ServiceSpec, task::TaskRecord},
     volumes::volume::VolumeRecord,
@@ -92,13 +93,18 @@ impl State {
         self.wait_for_volumes(&spec).map(|(_, message)| message)
     }
 
+    /// Returns the node to which the per-node volume `name` belongs.
+    pub(super) fn node_of_name(&self, name: &str) -> Option<&NodeRecord> {
+        self.nodes.values().find(|node| per_node::belongs_to(name, &node.name))
+    }
+
     /// Refuses to put the volume `name` on `node` if it is the per-node volume of another node.
     pub(in crate::logic::state) fn check_is_node_of_name(
         &self,
         name: &str,
         node: NodeId,
     ) -> Result<(), CommandOutcome> {
-        let owner = self.nodes.values().find(|it| per_node::belongs_to(name, &it.name));
+        let owner = self.node_of_name(name);
         let Some(owner) = owner.filter(|owner| owner.id != node) else { return Ok(()) };
         let reason = format!(
             "volume {name} belongs to the node {}; `disco volume restore {} --as NAME` makes a \
