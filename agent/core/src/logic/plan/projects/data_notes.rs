@@ -604,8 +604,8 @@ impl<'a> DataNotes<'a> {
             }
             UpdateBackupPlan::InTurn => {
                 return format!(
-                    "volume `{volume}` is backed up on each node when its turn comes, but the update \
-                     continues if that fails or takes too long"
+                    "volume `{volume}` is backed up on each node when its turn comes, but the \
+                     update continues if that fails or takes too long"
                 );
             }
             UpdateBackupPlan::Linked => {

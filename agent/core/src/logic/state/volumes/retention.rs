@@ -247,7 +247,7 @@ impl State {
         }
     }
 
-    /// Chooses the servers' backups to delete next to free space at `location`. Returns the repository
+    /// Chooses the servers' backups to delete next for space at `location`. Returns the repository
     /// with the oldest deletable backup, and the backups for one cleanup step. `only_unasked`
     /// spares all but the scheduled backups on a volume's own disk.
     pub(crate) fn backups_to_delete_for_space(

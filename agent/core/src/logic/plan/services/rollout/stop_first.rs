@@ -138,7 +138,8 @@ impl<'a> ServicePlan<'a> {
         let limit_ms = DEVICE_BACKUP_WAIT_MS.min(self.assessor.deadline_ms(service) / 2);
         let mut must_wait = false;
         for (name, backup) in input.state.backups_in_turn(service, version, node, old_task) {
-            if matches!(backup, TurnBackup::Running(since_ms) if input.waited_ms(since_ms) >= limit_ms)
+            if let TurnBackup::Running(since_ms) = backup
+                && input.waited_ms(since_ms) >= limit_ms
             {
                 continue;
             }

@@ -130,8 +130,8 @@ impl State {
         }
     }
 
-    /// Chooses the server on which a device's volume is backed up to `folder`. Not every server need
-    /// have that folder, so prefer one that has stored a backup there, and move on after a failure.
+    /// Chooses the server on which a device's volume is backed up to `folder`. Some servers may
+    /// lack that folder, so prefer one that has stored a backup there, and move on after a failure.
     fn choose_server_with_folder(&self, volume: &VolumeRecord, folder: &str) -> Option<NodeId> {
         let servers =
             Vec::from_iter(self.servers().filter(|it| self.takes_backups(it)).map(|it| it.id));

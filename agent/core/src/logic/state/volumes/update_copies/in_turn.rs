@@ -104,8 +104,8 @@ impl State {
         })
     }
 
-    /// Requests a backup of the volume `name`, before its node gets this `version` of `service`. The
-    /// request is recorded even if no backup is possible, so that the update goes on.
+    /// Requests a backup of the volume `name`, before its node gets this `version` of `service`.
+    /// The request is recorded even if no backup is possible, so that the update goes on.
     pub(in crate::logic::state::volumes) fn back_up_in_turn(
         &mut self,
         name: &str,
