@@ -10,7 +10,7 @@ use crate::{
         ids::{MemberId, NodeId},
         limits::ADDRESS_BYTES_MAX,
     },
-    machines::node_image::is_volunteer,
+    machines::node_image::{LABEL, VOLUNTEER},
 };
 use alloc::{boxed::Box, collections::BTreeMap, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -152,10 +152,17 @@ impl NodeRecord {
         self.admitted_role == Role::Device
     }
 
+    /// Whether the node is a volunteer's. The node's token decides this, not the labels that the node
+    /// reports.
+    pub fn is_volunteer(&self) -> bool {
+        self.label_limits.as_ref().and_then(|limits| limits.get(LABEL)?.as_deref())
+            == Some(VOLUNTEER)
+    }
+
     /// Whether the node may hold what is not its own work, such as a site's key, a login or another
     /// node's backups. Strangers may get at the disks of devices and of volunteers' nodes.
     pub fn is_trusted(&self) -> bool {
-        !self.is_device() && !is_volunteer(self)
+        !self.is_device() && !self.is_volunteer()
     }
 
     /// Refuses to promote or demote a device, and to make a device of a server.

@@ -1,7 +1,5 @@
 //! What `disco init --image` and the nodes that start from its image agree on.
 
-use crate::cluster::node::NodeRecord;
-
 /// The label that says from which kind of image a node has started, and its values.
 pub const LABEL: &str = "disco.image";
 pub const OWN: &str = "own";
@@ -15,9 +13,3 @@ pub const VOLUNTEER_TOKEN: &str = "volunteer-token";
 pub const PROJECT: &str = "project";
 /// The file in that folder with the `CarriedProject`.
 pub const CONTENTS: &str = "contents";
-
-/// Whether the node is a volunteer's. The node's token decides this, not the labels that the node
-/// reports.
-pub fn is_volunteer(node: &NodeRecord) -> bool {
-    node.label_limits.as_ref().and_then(|limits| limits.get(LABEL)?.as_deref()) == Some(VOLUNTEER)
-}

@@ -1,7 +1,7 @@
 //! Whether a node can keep a mirrored volume.
 
 use super::mirror::MirrorSupport;
-use crate::{cluster::node::NodeRecord, machines::node_image::is_volunteer};
+use crate::cluster::node::NodeRecord;
 use alloc::{format, string::String};
 
 /// Checks that a node can hold one of the two copies of a mirrored volume, which the kernel module
@@ -14,7 +14,7 @@ pub fn check_support(node: &NodeRecord) -> Result<(), String> {
     match node.offer().mirrors {
         // A volunteer lends a machine to the cluster, and is not trusted. They could read the data,
         // and change it on the other node.
-        _ if is_volunteer(node) => Err(format!("{name} is a volunteer's node")),
+        _ if node.is_volunteer() => Err(format!("{name} is a volunteer's node")),
         _ if node.is_device() => Err(format!("{name} is a device")),
         Some(MirrorSupport::Ready) => Ok(()),
         Some(MirrorSupport::LacksRoot) => Err(format!("{name} runs without root")),

@@ -16,7 +16,6 @@ use disco_model::{
     },
     cluster::node::{NodeRecord, NodeState, Role},
     command::Command,
-    machines::node_image::is_volunteer,
 };
 
 /// How long a lost voter keeps its vote if another node is available to replace it.
@@ -211,7 +210,7 @@ pub fn can_change_role(input: &PlanInput, id: NodeId, role: Role) -> Result<(), 
     match role {
         _ if input.state.is_leaving(node) => Err(format!("node {name} is leaving the cluster")),
         // A volunteer node is a machine that someone else has lent to the cluster.
-        Role::Manager if is_volunteer(node) => Err(format!(
+        Role::Manager if node.is_volunteer() => Err(format!(
             "node {name} is a volunteer node and cannot be a manager, because managers get all of \
              the cluster's keys"
         )),

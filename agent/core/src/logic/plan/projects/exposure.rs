@@ -8,7 +8,6 @@ use super::summary::Note;
 use crate::logic::state::{SecretChanges, SecretOrigin, State};
 use disco_model::{
     cluster::node::ROLE_LABEL,
-    machines::node_image::is_volunteer,
     network::open_port::{OpenPort, PortRange},
     projects::{
         deploy::DeploySource,
@@ -511,7 +510,7 @@ pub(crate) fn volunteer_node_warnings(
         for volume in spec.stateful_mounts() {
             if let Some(record) = state.volume(volume)
                 && let Some(node) = state.nodes.get(&record.node)
-                && is_volunteer(node)
+                && node.is_volunteer()
             {
                 warnings.push(format!(
                     "service `{}` stays on the volunteer's node {}, which has its volume {}: move \

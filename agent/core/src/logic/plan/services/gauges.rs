@@ -9,10 +9,7 @@ use crate::logic::{plan::peak::RecentPeak, state::State};
 use disco_model::{
     base::{ids::NodeId, units::cores},
     cluster::node::{NodeRecord, NodeState},
-    machines::{
-        load::{LoadCounters, ReplicaRange},
-        node_image::is_volunteer,
-    },
+    machines::load::{LoadCounters, ReplicaRange},
     services::{
         service_record::ServiceRecord,
         task::{TaskRecord, TaskState},
@@ -167,7 +164,7 @@ impl Gauge {
         let matters = |node: &NodeRecord| {
             // A node matters if it runs one of the service's tasks, or if the service scales by
             // requests and the node can receive some. Volunteers (lent machines) cannot.
-            let receives_requests = range.requests.is_some() && !is_volunteer(node);
+            let receives_requests = range.requests.is_some() && !node.is_volunteer();
             receives_requests || state.tasks_of(&service.name).any(|task| task.node == node.id)
         };
         let missing =
@@ -265,7 +262,7 @@ fn request_metric(
 
     // Add up the requests of all nodes that can receive public traffic. That excludes volunteers,
     // which are machines lent to the cluster.
-    for node in measured_nodes(state).filter(|node| !is_volunteer(node)) {
+    for node in measured_nodes(state).filter(|node| !node.is_volunteer()) {
         match per_second(readings, node.id, millirequests) {
             Some(node_rate) => rate = rate.saturating_add(node_rate),
             // This node's counters are missing. It may be receiving all the traffic, so the total

@@ -11,7 +11,6 @@ use crate::logic::{
 use disco_model::{
     base::{codec, limits::NAME_BYTES_MAX, units::size},
     cluster::node::NodeRecord,
-    machines::node_image::is_volunteer,
     projects::{
         builds::{
             Architectures, BUILDER, BuildOptions, BuildOrder, PlannedBuilds, secret_path,
@@ -284,7 +283,7 @@ impl State {
         let memory = options.memory.map(|memory| format!(", {} of memory", size(memory)));
         let needs: String = labels.chain(memory).collect();
         let architecture = bounded(&request.architecture, NAME_BYTES_MAX);
-        let has_volunteers = self.nodes.values().any(is_volunteer);
+        let has_volunteers = self.nodes.values().any(NodeRecord::is_volunteer);
         let untrusted_note = match (has_volunteers, self.devices().next().is_some()) {
             (true, true) => " (volunteers and devices do not build)",
             (true, false) => " (volunteers do not build)",

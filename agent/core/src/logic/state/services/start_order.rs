@@ -7,7 +7,6 @@
 use crate::logic::{kinds, state::State};
 use disco_model::{
     base::ids::NodeId,
-    machines::node_image::is_volunteer,
     projects::project::ProjectName,
     services::{
         docker::ContainerPresence,
@@ -61,7 +60,7 @@ impl State {
                 .values()
                 .filter(|it| self.takes_tasks(it) && self.may_run(it, &service.name, spec))
         };
-        if desired == 0 || !eligible().any(|it| it.id == node && !is_volunteer(it)) {
+        if desired == 0 || !eligible().any(|it| it.id == node && !it.is_volunteer()) {
             return false;
         }
         if let Some(volume) = spec.stateful_mounts().find_map(|name| self.volume(name)) {

@@ -1,9 +1,7 @@
 //! Decides what may run on a volunteer's node, whose owner can read everything on it.
 
 use crate::logic::{kinds, state::State};
-use disco_model::{
-    cluster::node::NodeRecord, machines::node_image::is_volunteer, services::service::ServiceSpec,
-};
+use disco_model::{cluster::node::NodeRecord, services::service::ServiceSpec};
 
 impl State {
     /// Whether the node may get the secrets and data of a service. The owner of a volunteer's node
@@ -20,6 +18,6 @@ impl State {
                 && spec.on_volunteers != Some(true)
                 && spec.has_secrets_or_data()
         };
-        !is_volunteer(node) || !needs_protection() || has_volume()
+        !node.is_volunteer() || !needs_protection() || has_volume()
     }
 }

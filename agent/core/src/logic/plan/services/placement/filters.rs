@@ -13,7 +13,6 @@ use disco_model::{
         per_node,
         units::{cores, size},
     },
-    machines::node_image::is_volunteer,
     services::service::{PortSpec, Reservation, ServiceSpec, service_of_one_off},
     volumes::mirror_support::check_support,
 };
@@ -146,7 +145,7 @@ impl<'a> FreeCapacity<'a> {
         }
         // A service with `deploy` deploys a project from Git. It gets a certificate that lets it
         // change that project, which a volunteer must never see.
-        candidates.retain(|it| spec.deploy.is_none() || !is_volunteer(it.node));
+        candidates.retain(|it| spec.deploy.is_none() || !it.node.is_volunteer());
         if candidates.is_empty() {
             return Err(
                 "it gets a deploy certificate, and all suitable nodes are volunteers".into()

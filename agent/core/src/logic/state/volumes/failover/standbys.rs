@@ -34,7 +34,6 @@ use disco_model::{
         limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
     },
     cluster::node::NodeRecord,
-    machines::node_image::is_volunteer,
     projects::project::ProjectName,
     refusal::RefusalReason,
     services::{
@@ -139,7 +138,7 @@ impl State {
             .filter(|(_, standby)| [standby.node, standby.active().node].contains(&node.id));
         let volumes: Vec<&str> = standbys_here.map(|(_, standby)| standby.name.as_str()).collect();
         // A volunteer's node is a machine that an outsider contributes, and is not trusted.
-        if volumes.is_empty() || is_volunteer(node) {
+        if volumes.is_empty() || node.is_volunteer() {
             return Vec::new();
         }
 
