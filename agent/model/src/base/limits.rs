@@ -466,8 +466,8 @@ pub const OWN_DISK_PERCENT_MAX: u8 = 80;
 pub const COPIES_READ_WITHIN_MS: u64 = 7 * DAY_MS;
 /// The same for a bucket, whose downloads may cost money: half of it in the longest month.
 pub const BUCKET_READ_WITHIN_MS: u64 = 62 * DAY_MS;
-/// A backup is deleted at this age. `keep` in cluster.js overrides this duration, and must lie
-/// between the two limits below.
+/// A backup is deleted once it is this much older than the newest one. `keep` in cluster.js
+/// overrides this duration, and must lie between the two limits below.
 pub const COPIES_KEPT_MS: u64 = 60 * DAY_MS;
 pub(crate) const COPIES_KEPT_MS_MIN: u64 = DAY_MS;
 pub(crate) const COPIES_KEPT_MS_MAX: u64 = 366 * DAY_MS;

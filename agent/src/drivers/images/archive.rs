@@ -531,7 +531,7 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             let store = BlobStore::open(folder.path()).unwrap();
             let push = |content, joins: Option<&[Digest]>, readable: Option<&[Digest]>| {
-                read(&archive(content, is_oci)[..], &store, None, joins, readable)
+                read(&archive(content, is_oci)[..], &store, None, joins, readable, &[])
                     .map_err(String::from)
             };
             let unknown = push(None, None, Some(&[])).unwrap_err();
@@ -550,7 +550,8 @@ mod tests {
     fn only_a_sender_who_may_read_a_layer_can_patch_it_and_the_result_is_verified() {
         let folder = tempfile::tempdir().unwrap();
         let store = BlobStore::open(folder.path()).unwrap();
-        let image = read(&archive(Some("secret"), true)[..], &store, None, None, None).unwrap();
+        let image =
+            read(&archive(Some("secret"), true)[..], &store, None, None, None, &[]).unwrap();
 
         let digest = |text: &str| disco_os::digest::digest_of(text.as_bytes()).to_string();
         let named = |text: &str| json!({ "digest": digest(text), "size": text.len() });
@@ -569,7 +570,8 @@ mod tests {
             write("config", config.as_bytes());
             write("manifest", manifest.as_bytes());
             write("index.json", json!({ "manifests": [named(&manifest)] }).to_string().as_bytes());
-            read(&tar_of(sent.path())[..], &store, None, None, Some(readable)).map_err(String::from)
+            read(&tar_of(sent.path())[..], &store, None, None, Some(readable), &[])
+                .map_err(String::from)
         };
         assert!(push("s", &[]).unwrap_err().contains(&digest("secret")));
         assert!(push("x", &[image]).unwrap_err().contains(&digest("secrets")));
@@ -607,7 +609,7 @@ mod tests {
         fs::write(sent.path().join("index.json"), index.to_string()).unwrap();
         let archive = tar_of(sent.path());
         let push =
-            || read(&archive[..], &store, None, Some(&first_part), None).map_err(String::from);
+            || read(&archive[..], &store, None, Some(&first_part), None, &[]).map_err(String::from);
         assert_eq!(push(), Ok(both));
         fs::write(store.path(&other_layer.digest), vec![0; other_layer.bytes as usize]).unwrap();
         assert!(push().unwrap_err().contains("damaged"));
