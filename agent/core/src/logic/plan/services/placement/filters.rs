@@ -100,8 +100,13 @@ impl<'a> FreeCapacity<'a> {
         let needs_exclusive_use =
             spec.update.shares_data.is_none() && !spec.shares_volumes_among_tasks();
         for &(user, volume) in &node.volumes {
-            let is_declared_in =
-                |spec: &ServiceSpec| exclusive_data(spec).any(|name| name == volume);
+            let is_declared_in = |spec: &ServiceSpec| {
+                if self.state.has_exclusive_folders(spec) {
+                    exclusive_data(spec).any(|name| name == volume)
+                } else {
+                    spec.stateful_mounts().any(|name| name == volume)
+                }
+            };
             if is_declared_in(spec) {
                 let is_conflict = if user == service {
                     needs_exclusive_use
