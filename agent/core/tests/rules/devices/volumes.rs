@@ -430,6 +430,7 @@ fn before_the_first_device_only_its_role_gives_a_service_the_volumes_and_warning
         agent.container.as_mut().unwrap().image_volumes = image_volumes;
         let mut till = labelled(with("a", &[]), key, value);
         till.placement = Some(Placement { at_most_one: true, ..Placement::default() }.into());
+        till.container.as_mut().unwrap().lease_ms = Some(60_000);
 
         let cluster = &mut Cluster::new(1);
         let plan = apply(cluster, &[("agent", agent), ("till", till)], None).unwrap();
