@@ -232,10 +232,10 @@ impl<'a> ServicePlan<'a> {
     fn judge_devices(&mut self, fleet: &Fleet<'a>, obstacles: &Obstacles) {
         let service = self.service;
         let is_in_progress = service.rollout == Rollout::InProgress;
-        let failures: Vec<(&Device, String)> = fleet
-            .present()
-            .filter_map(|it| Some((it, self.failure_on(it, fleet, obstacles.get(&it.node.id))?)))
-            .collect();
+        let deadline_ms = self.assessor.deadline_ms(service);
+        let failure = |it| self.failure_on(it, fleet, obstacles, deadline_ms);
+        let failures: Vec<(&Device, String)> =
+            fleet.present().filter_map(|it| Some((it, failure(it)?))).collect();
 
         // Until a device has succeeded, the version is to blame. The command that has deployed it
         // is still waiting, unless the update has resumed.
@@ -268,11 +268,13 @@ impl<'a> ServicePlan<'a> {
         &self,
         device: &Device<'a>,
         fleet: &Fleet,
-        obstacle: Option<&String>,
+        obstacles: &Obstacles,
+        deadline_ms: u64,
     ) -> Option<String> {
         let PlanInput { state, observed, now, .. } = *self.input;
         let service = self.service;
         let node = device.node;
+        let obstacle = obstacles.get(&node.id);
         let old_task = match device.stage {
             Stage::Trying => None,
             Stage::Vacant if obstacle.is_some() => None,
@@ -301,7 +303,6 @@ impl<'a> ServicePlan<'a> {
             return Some(self.describe_failed_task(task));
         }
         // A device that has been silent since its deadline may be off, which is no failure.
-        let deadline_ms = self.assessor.deadline_ms(service);
         let silent_ms = now.mono.saturating_sub(observed.heard_at(node.id));
         // An old task may use its stop timeout twice: to drain its connections, and to exit.
         let is_making_room = device.stage == Stage::Trying && device.task.is_none();
