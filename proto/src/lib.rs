@@ -44,14 +44,15 @@ pub use explain::{ConnectionFailure, RejectedSide, TransportError};
 pub use handshake::{LINK_GREETING, MIRROR_GREETING};
 pub use io::{HyperIo, SmolTimer, Spawner, poll_read_scratch, with_timeout};
 pub use limits::{
-    Caller, CheckFreeMemory, CountPeers, FreeMemory, IdentifyCaller, ServerLimits, TakeLink,
+    AcceptStandby, Caller, CheckFreeMemory, CountPeers, FreeMemory, IdentifyCaller, ServerLimits,
+    TakeLink,
 };
 pub use prost::Message;
 pub use request_timeout::request_timeout;
 pub use routes::Routes;
 pub use server::{Listener, serve};
 pub use source::SourceNetwork;
-pub use standby::{AcceptStandby, Signal, StandbyLine};
+pub use standby::{Signal, StandbyLine};
 pub use tls::{
     MANAGER_NAME, SERVER_NAME, Session, client_config, client_config_with, crypto_provider,
     server_config,

@@ -3,7 +3,7 @@
 
 use std::{fmt, net::TcpStream, sync::Arc, time::Duration};
 
-use crate::{callback::Callbacks, standby::AcceptStandby, tls::Session};
+use crate::{callback::Callbacks, standby::StandbyLine, tls::Session};
 
 /// Limits of one listening socket.
 #[derive(Clone, Debug)]
@@ -167,6 +167,24 @@ impl Default for ServerLimits {
             // Replaces `connections_max` while memory is short.
             connections_max_on_low_memory: 16,
         }
+    }
+}
+
+type Accept = dyn Fn(&Caller) -> Option<StandbyLine> + Send + Sync;
+
+/// Decides whether a caller may have a standby line. By default, none may.
+#[derive(Clone)]
+pub struct AcceptStandby(pub Arc<Accept>);
+
+impl fmt::Debug for AcceptStandby {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("AcceptStandby")
+    }
+}
+
+impl Default for AcceptStandby {
+    fn default() -> AcceptStandby {
+        AcceptStandby(Arc::new(|_| None))
     }
 }
 

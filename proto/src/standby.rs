@@ -6,9 +6,7 @@
 
 use std::{
     convert::Infallible,
-    fmt,
     io::{self, ErrorKind},
-    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -20,7 +18,7 @@ use disco_model::base::{
 use futures_lite::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, future::or};
 use smol::channel::Receiver;
 
-use crate::{callback::CallbackId, io::with_timeout, limits::Caller};
+use crate::{callback::CallbackId, io::with_timeout};
 
 /// The name of this protocol in the TLS handshake (ALPN).
 pub(crate) const PROTOCOL: &[u8] = b"disco-standby/1";
@@ -60,24 +58,6 @@ pub struct StandbyLine {
     /// The signals to send. The line ends when this channel closes.
     pub signals: Receiver<Signal>,
     pub on_heartbeat: Box<dyn Fn() + Send + Sync>,
-}
-
-type Accept = dyn Fn(&Caller) -> Option<StandbyLine> + Send + Sync;
-
-/// Decides whether a caller may have a standby line. By default, none may.
-#[derive(Clone)]
-pub struct AcceptStandby(pub Arc<Accept>);
-
-impl fmt::Debug for AcceptStandby {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("AcceptStandby")
-    }
-}
-
-impl Default for AcceptStandby {
-    fn default() -> AcceptStandby {
-        AcceptStandby(Arc::new(|_| None))
-    }
 }
 
 /// Runs the leader's end of a line, and returns why it has ended. Heartbeats that come much too

@@ -6,8 +6,8 @@ use disco_model::{
     base::ids::ClusterId,
     cluster::{
         admin::PublicKey,
-        authority::{CaCertificate, TrustedCas},
-        fleet::{FleetStatement, FleetTrust},
+        authority::{CaCertificate, FleetStatement, TrustedCas},
+        fleet::FleetTrust,
     },
 };
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};

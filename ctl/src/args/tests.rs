@@ -79,7 +79,11 @@ fn an_unknown_word_is_named_with_the_most_similar_known_one() {
         ),
         ("logs web --tail x", "`x` is not a number of lines", "give a whole number, or `all`"),
         ("services", "there is no command `services`", "did you mean `disco service ls`?"),
-        ("token create --role king", "`--role` cannot be `king`", "it is one of: manager, worker"),
+        (
+            "token create --role king",
+            "`--role` cannot be `king`",
+            "it is one of: manager, worker, device",
+        ),
         ("token create", "`disco token create` needs --role", "it is one of: manager, worker"),
         (
             "token create --role worker --ttl soon",

@@ -6,6 +6,7 @@ mod destination;
 pub mod files;
 pub mod machines;
 pub mod network;
+mod node_name;
 pub mod projects;
 pub mod services;
 pub mod session;

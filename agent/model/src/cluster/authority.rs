@@ -7,7 +7,8 @@
 //! nodes can still connect when one is a step ahead of the other. A joining node or an
 //! administrator that knows only the old CA can connect until the stage `Showing` begins.
 
-use super::{admin::AdminAccess, fleet::FleetStatement};
+use super::admin::AdminAccess;
+use crate::base::ids::ClusterId;
 use alloc::vec::Vec;
 use minicbor::{Decode, Encode};
 
@@ -72,6 +73,22 @@ pub struct TrustedCas {
     /// The fleet key's statements for the CAs in `trusted`. A device trusts no new CA without one.
     #[n(5)]
     pub statements: Option<Vec<FleetStatement>>,
+}
+
+/// Says that the devices belong to this cluster, and must trust this CA. Devices of every release
+/// read statements, so the meaning of these fields never changes.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct FleetStatement {
+    #[n(0)]
+    pub cluster: ClusterId,
+    #[n(1)]
+    pub ca: CaCertificate,
+    /// A device never returns to a statement with a lower number. The number is at least the time
+    /// of signing in milliseconds, so it also rises after the restore of an older backup.
+    #[n(2)]
+    pub number: u64,
+    #[cbor(n(3), with = "minicbor::bytes")]
+    pub signature: Vec<u8>,
 }
 
 /// The certificate of a CA, DER.

@@ -4,7 +4,10 @@
 //! has the old one's key. So it accepts only a *statement* that is signed with the fleet key, whose
 //! private half no node can read.
 
-use super::{admin::PublicKey, authority::CaCertificate};
+use super::{
+    admin::PublicKey,
+    authority::{CaCertificate, FleetStatement},
+};
 use crate::base::ids::{ClusterId, NodeId};
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -12,22 +15,6 @@ use alloc::{
     vec::Vec,
 };
 use minicbor::{Decode, Encode, bytes::ByteVec};
-
-/// Says that the devices belong to this cluster, and must trust this CA. Devices of every release
-/// read statements, so the meaning of these fields never changes.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct FleetStatement {
-    #[n(0)]
-    pub cluster: ClusterId,
-    #[n(1)]
-    pub ca: CaCertificate,
-    /// A device never returns to a statement with a lower number. The number is at least the time
-    /// of signing in milliseconds, so it also rises after the restore of an older backup.
-    #[n(2)]
-    pub number: u64,
-    #[cbor(n(3), with = "minicbor::bytes")]
-    pub signature: Vec<u8>,
-}
 
 /// What the replicated state has of the fleet key.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -484,11 +484,10 @@ impl Declaration {
             // The volumes of a global service never fail over.
             let is_global = spec.replicas == crate::services::service::Replicas::EveryNode;
             if let (Some(container), Some(backups)) = (&mut spec.container, &self.backups) {
-                container.lease_ms = container
-                    .mounts
+                let movable_mounts = if is_global { &[][..] } else { &container.mounts };
+                container.lease_ms = movable_mounts
                     .iter()
                     .filter_map(|mount| mount.source.volume())
-                    .filter(|_| !is_global)
                     .filter_map(|volume| backups.for_volume(volume).lease_ms())
                     .chain(at_most_one_lease_ms)
                     .min();

@@ -12,23 +12,23 @@ use crate::{
         saved_state::SavedFiles,
     },
     drivers::{
-        api::Api, inbox::ReplicaHandle, programs::ProgramStore, runtime::exec::RunnerHandle,
-        store::DiskQueue,
+        api::Api, inbox::ReplicaHandle, peers::fleet, programs::ProgramStore,
+        runtime::exec::RunnerHandle, store::DiskQueue,
     },
 };
 use async_io::Timer;
 use disco_model::{
-    base::{codec, error_chain::with_causes, ids::ClusterId, limits::DEVICE_VOLUMES_NAMED_MAX},
+    base::{error_chain::with_causes, ids::ClusterId, limits::DEVICE_VOLUMES_NAMED_MAX},
     cluster::{
         authority::TrustedCas,
-        fleet::{DeviceRecord, DeviceVolumes, FleetStatement, FleetTrust, Readmission},
+        fleet::{DeviceRecord, DeviceVolumes, FleetTrust, Readmission},
     },
     io::Input,
     query::ManagerAddress,
 };
 use disco_pki::{KeyFiles, TlsTrust, random_fraction};
 use futures_lite::future::or;
-use proto::{Channel, ChannelLimits, v1, wire::refusal::code_of};
+use proto::{Spawner, wire::refusal::code_of};
 use std::{
     collections::BTreeMap,
     io::ErrorKind,
@@ -186,7 +186,9 @@ impl CatchUp {
 
         let mut outcome = Ok(false);
         for address in disco_provider::seeds::resolve(&seeds).await {
-            let Some(statement) = self.statement_at(&address).await else { continue };
+            let Some(statement) = fleet::statement_at(self.spawner(), &address).await else {
+                continue;
+            };
             let Some(trust) = disco_pki::accept_statement(&self.member.record().trust, &statement)
             else {
                 continue;
@@ -202,13 +204,8 @@ impl CatchUp {
         outcome
     }
 
-    /// Returns the statement that whoever is at `address` shows. It is not verified.
-    async fn statement_at(&self, address: &str) -> Option<FleetStatement> {
-        let spawner = self.api.peers.spawner().clone();
-        let tls = disco_pki::unverified_tls();
-        let channel = Channel::tcp(spawner, address.to_owned(), tls, ChannelLimits::default());
-        let reply = channel.fleet_client().statement(v1::Done {}).await.ok()?;
-        codec::decode(&reply.into_inner().record).ok()
+    fn spawner(&self) -> Spawner {
+        self.api.peers.spawner().clone()
     }
 
     /// Lists this device's volumes, from its saved orders and from the runner's folders.
@@ -239,17 +236,10 @@ impl CatchUp {
     ) -> Result<bool, KeysError> {
         let is_new_cluster = self.keys.trust.identity().is_some_and(|own| own.cluster != cluster);
         let volumes = if is_new_cluster { self.volumes().await? } else { DeviceVolumes::default() };
-        let request = v1::ReadmitRequest {
-            csr: disco_pki::new_csr(&self.key).map_err(KeysError::Renewal)?,
-            volumes: volumes.used.into_iter().collect(),
-            unused_volumes: volumes.unused.into_iter().collect(),
-        };
-        let spawner = self.api.peers.spawner().clone();
-        let tls = disco_pki::joiner_tls(disco_pki::ca_digest(&trust.ca.0));
-        let channel = Channel::tcp(spawner, address.clone(), tls, ChannelLimits::default());
-        let reply = channel.fleet_client().readmit(request).await;
-        let v1::JoinReply { certificate, cluster: cluster_name, .. } =
-            reply.map_err(|status| KeysError::Leader(status.into()))?.into_inner();
+        let csr = disco_pki::new_csr(&self.key).map_err(KeysError::Renewal)?;
+        let reply = fleet::readmit(self.spawner(), &address, &trust.ca, csr, volumes).await;
+        let (certificate, cluster_name) =
+            reply.map_err(|status| KeysError::Leader(status.into()))?;
 
         // Make the checks of the next start now, while a failure does no harm.
         let next = TlsTrust::new();

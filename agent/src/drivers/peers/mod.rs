@@ -7,6 +7,7 @@
 
 mod callbacks;
 mod enrolled_route;
+pub(crate) mod fleet;
 mod images;
 pub mod join;
 mod link;

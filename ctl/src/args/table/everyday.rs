@@ -174,6 +174,7 @@ const UP_YES: Flag = Flag {
     ..YES
 };
 pub(super) const NO_DEPS: Flag = switch("no-deps", "leave out the services that it depends on");
+pub(super) const NODE: Flag = valued("node", "NODE", "only on this node, by name or id");
 pub(super) const NO_COLOR: Flag = switch("no-color", "no colours");
 pub(super) const QUIET_PULL: Flag =
     switch("quiet-pull", "has no effect: progress bars appear only on a terminal");
@@ -663,7 +664,7 @@ those files, use `disco stop` instead. You are asked to confirm if a service doe
     Spec {
         words: &["restart"],
         operands: &[SERVICES],
-        flags: &[NO_WAIT, TIMEOUT, super::services::NODE],
+        flags: &[NO_WAIT, TIMEOUT, NODE],
         summary: "restart services, a few tasks at a time",
         about: "The containers keep their files. If you have edited a file that a service mounts from your project folder, the command
 first sends the new version to the cluster. If it cannot, for example because the service has changed the same file, it warns and

@@ -2,7 +2,7 @@
 
 use super::{
     ALL, Command, FOLLOW, STALE, Spec, YES,
-    everyday::{NO_COLOR, NO_DEPS, QUIET_PULL},
+    everyday::{NO_COLOR, NO_DEPS, NODE, QUIET_PULL},
     folder::NO_WAIT,
     may_have, needs, switch, takes_rest, valued,
     volumes::{AT, BackupChoice, SNAPSHOT},
@@ -138,7 +138,6 @@ pub struct LogsArgs {
     pub requests: bool,
 }
 
-pub(super) const NODE: Flag = valued("node", "NODE", "only on this node, by name or id");
 const NO_TERMINAL: Flag = Flag {
     short: Some('T'),
     ..switch("no-terminal", "give the program pipes, even if `disco` runs in a terminal")

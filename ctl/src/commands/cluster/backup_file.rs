@@ -30,7 +30,6 @@ use disco_model::{
     volumes::backup_options::{FILE, UploadState},
 };
 use disco_os::plain_file::refuse_special;
-use disco_os::syscall::{Resource, set_soft_limit};
 use disco_pki::age::{self, AgeError, Key};
 use proto::v1::{self, project_write::Change};
 use std::{
@@ -327,21 +326,13 @@ fn check_place(path: &Path) -> Result<Option<Vec<u8>>, Failure> {
     }
 }
 
-/// Reads a passphrase: on a terminal at a hidden `prompt`, and otherwise from standard input.
-pub(super) async fn passphrase(out: Out, prompt: &str) -> Result<Vec<u8>, Failure> {
-    // Disable core dumps, because they would contain the passphrase and all secrets. A process may
-    // always lower its own limit.
-    let _ = set_soft_limit(Resource::Core, Some(0));
-    if stdin().is_terminal() { hidden(out, prompt).await } else { secret::from_stdin() }
-}
-
 /// Reads and validates a new passphrase. On a terminal, it asks twice and lets the user retry.
 async fn new_passphrase(out: Out) -> Result<Vec<u8>, Failure> {
     let rule =
         format!("the passphrase must be one line of at least {PASSPHRASE_BYTES_MIN} characters");
     let is_typed = stdin().is_terminal();
     loop {
-        let first = passphrase(out, "new passphrase for the backups").await?;
+        let first = secret::passphrase(out, "new passphrase for the backups").await?;
         // Refuse control characters, because the `age` tool reads a passphrase as one line from the
         // terminal.
         if first.len() < PASSPHRASE_BYTES_MIN || first.iter().any(u8::is_ascii_control) {

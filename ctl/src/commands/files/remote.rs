@@ -4,7 +4,7 @@
 use crate::{
     args::table::BackupChoice,
     commands::{
-        cluster::node,
+        node_name,
         services::{on_node, service::or_misspelt},
         session::ClusterSession,
         volumes::{backup, lookup, unlisted},
@@ -48,9 +48,10 @@ impl Holder {
         };
         let status = session.client.status(false).await.context(what)?;
         Ok(match self {
-            Holder::Backup(_) => {
-                Holder::Backup(format!("{name}@{}", node::find(&status.nodes, name_or_id)?.name))
-            }
+            Holder::Backup(_) => Holder::Backup(format!(
+                "{name}@{}",
+                node_name::find(&status.nodes, name_or_id)?.name
+            )),
             _ => Holder::Volume(format!("{name}@{}", on_node::find(&status, name_or_id)?.name)),
         })
     }

@@ -9,7 +9,7 @@ use crate::{
     render::json,
     terminal::{
         message::{Exit, Failure, FailureContext as _},
-        out::now_ms,
+        out::{Out, now_ms},
         prompt::hidden,
         table::Table,
         text::age,
@@ -131,7 +131,7 @@ async fn change(
 /// leaves room for a final newline, which is removed. The second extra byte prevents silent
 /// truncation: an oversized value stays too long, so the cluster refuses it with an error that
 /// states the limit.
-pub(in crate::commands) fn from_stdin() -> Result<Vec<u8>, Failure> {
+fn from_stdin() -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
     let read = stdin().lock().take(SECRET_BYTES_MAX as u64 + 2).read_to_end(&mut value);
     read.context("cannot read the value from standard input")?;
@@ -140,6 +140,14 @@ pub(in crate::commands) fn from_stdin() -> Result<Vec<u8>, Failure> {
         value.pop();
     }
     Ok(value)
+}
+
+/// Reads a passphrase: on a terminal at a hidden `prompt`, and otherwise from standard input.
+pub(in crate::commands) async fn passphrase(out: Out, prompt: &str) -> Result<Vec<u8>, Failure> {
+    // Disable core dumps, because they would contain the passphrase and all secrets. A process may
+    // always lower its own limit.
+    let _ = set_soft_limit(Resource::Core, Some(0));
+    if stdin().is_terminal() { hidden(out, prompt).await } else { from_stdin() }
 }
 
 async fn read_secrets(

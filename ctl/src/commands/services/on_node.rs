@@ -3,7 +3,7 @@
 use super::service;
 use crate::{
     cluster::{rollout::scope, status_watch::StatusWatch},
-    commands::{cluster::node, projects::selection, session::ClusterSession},
+    commands::{node_name, projects::selection, session::ClusterSession},
     terminal::{
         message::{Exit, Failure, FailureContext as _},
         names::shown,
@@ -31,7 +31,7 @@ const EXITS_MAX: u32 = 5;
 /// # Errors
 /// There is no such node, or it is absent.
 pub fn find<'a>(status: &'a v1::Status, name_or_id: &str) -> Result<&'a v1::Node, Failure> {
-    let node = node::find(&status.nodes, name_or_id)?;
+    let node = node_name::find(&status.nodes, name_or_id)?;
     if node.is(NodeState::Lost) {
         let since = age(now_ms(), node.since_ms);
         return Err(Failure::negative(plain(&format!("node {} is absent", node.name)))

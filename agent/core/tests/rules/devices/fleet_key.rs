@@ -20,8 +20,8 @@ use disco_model::{
     base::ids::{ClusterId, NodeId, Now},
     cluster::{
         admin::PublicKey,
-        authority::RotationStage,
-        fleet::{DeviceVolumes, FleetChange, FleetStatement},
+        authority::{FleetStatement, RotationStage},
+        fleet::{DeviceVolumes, FleetChange},
         node::NodeState,
     },
     command::Command,

@@ -1,6 +1,5 @@
 //! Requests about running tasks: logs, `disco exec`, `disco forward`, resource usage and its history.
 
-mod device_logs;
 mod docker;
 pub(crate) mod exec;
 pub(super) mod history;

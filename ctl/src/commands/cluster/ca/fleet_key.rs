@@ -6,7 +6,7 @@
 
 use crate::{
     cluster::client::{CallError, Client, mismatched},
-    commands::{cluster::backup_file, session::ClusterSession},
+    commands::{projects::secret, session::ClusterSession},
     folder::{
         context::{Context, read_small},
         files::replace_file,
@@ -21,7 +21,8 @@ use disco_model::{
     base::codec,
     cluster::{
         admin::PublicKey,
-        fleet::{FleetChange, FleetStatement, FleetView},
+        authority::FleetStatement,
+        fleet::{FleetChange, FleetView},
     },
 };
 use disco_pki::{FleetKey, age};
@@ -160,7 +161,7 @@ pub(super) async fn unlock(
             ),
         ));
     };
-    let passphrase = backup_file::passphrase(session.out, "passphrase of the backups").await?;
+    let passphrase = secret::passphrase(session.out, "passphrase of the backups").await?;
     if passphrase.is_empty() {
         return Err(failure
             .because("it needs the passphrase of `disco backup`")

@@ -11,6 +11,7 @@ pub mod compose_folder;
 use super::backup_file::{self, Unreadable};
 use crate::{
     args::table::RestoreArgs,
+    commands::projects::secret,
     folder::{context::Context, files::read_whole},
     project::restore::{CHOSEN, CHOSEN_TIME, RestorePlaces},
     terminal::{
@@ -147,7 +148,7 @@ fn saved_time(context: &Context, args: &RestoreArgs, given_time: &str) -> Option
 async fn ask_passphrase(out: Out, args: &RestoreArgs) -> Result<Vec<u8>, Failure> {
     let when = if args.at.is_some() { " at that time" } else { "" };
     let prompt = format!("passphrase of {}{when}", args.source);
-    let input = backup_file::passphrase(out, &prompt).await?;
+    let input = secret::passphrase(out, &prompt).await?;
     if input.is_empty() {
         return Err(Failure::negative("no passphrase was given")
             .hint("without a terminal, `disco` reads it from standard input"));

@@ -72,7 +72,7 @@ impl State {
 
     /// Returns the names of those `nodes` that have not completed the current stage of a CA
     /// rotation. Nodes that are leaving do not count.
-    pub fn behind_in_ca_rotation<'a>(
+    pub(crate) fn behind_in_ca_rotation<'a>(
         &self,
         nodes: impl Iterator<Item = &'a NodeRecord>,
     ) -> Vec<String> {

@@ -5,8 +5,8 @@
 use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::cluster::{
     admin::PublicKey,
-    authority::CaCertificate,
-    fleet::{FleetChange, FleetRecord, FleetStatement, FleetTrust, FleetView},
+    authority::{CaCertificate, FleetStatement},
+    fleet::{FleetChange, FleetRecord, FleetTrust, FleetView},
 };
 use minicbor::bytes::ByteVec;
 

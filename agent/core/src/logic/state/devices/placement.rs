@@ -31,7 +31,7 @@ use disco_model::{
 impl State {
     /// Whether devices may run the service with this stored or planned `spec`. A placement that the
     /// service has already keeps its decision. A one-off task shares those of its service.
-    pub fn may_run_on_devices(&self, service: &str, spec: &ServiceSpec) -> bool {
+    pub(crate) fn may_run_on_devices(&self, service: &str, spec: &ServiceSpec) -> bool {
         // A deploy service has a certificate that changes a project, and a build's image runs on
         // other nodes.
         let is_placed = spec.named_node().is_some() || !spec.labels.is_empty();

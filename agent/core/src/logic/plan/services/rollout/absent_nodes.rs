@@ -1,7 +1,7 @@
 //! Plans around absent nodes. Such a node keeps the tasks (replicas) that no other node can take
 //! over, and its update is postponed until it returns (`state/services/declarations/late_updates.rs`).
 
-use super::{ANY_NODE, ServicePlan, devices};
+use super::{ANY_NODE, ServicePlan, devices, late_command};
 use crate::logic::{
     kinds,
     plan::{
@@ -31,10 +31,6 @@ pub(super) struct AbsentTask<'a> {
     can_move: bool,
 }
 
-pub(super) fn command(service: &ServiceRecord, step: LateStep) -> Command {
-    Command::ServiceLateUpdate { service: service.name.clone(), version: service.version, step }
-}
-
 /// Returns the command that resumes the service's update, if a late node has returned or the update
 /// no longer waits for an absent node. Nothing else may be planned for the service before it.
 pub(super) fn resume_command(
@@ -60,7 +56,7 @@ pub(super) fn resume_command(
         }
         Rollout::InProgress | Rollout::Stopped(_) => false,
     };
-    is_due.then(|| command(service, LateStep::Resume))
+    is_due.then(|| late_command(service, LateStep::Resume))
 }
 
 impl<'a> ServicePlan<'a> {
@@ -169,7 +165,7 @@ impl<'a> ServicePlan<'a> {
         let updated = state.updated_nodes(service);
         nodes.retain(|node| !updated.contains(node) && service.late_node(*node).is_none());
         if !nodes.is_empty() && state.allows(kinds::LATE_UPDATES) {
-            self.commands.push(command(service, LateStep::Postpone(nodes)));
+            self.commands.push(late_command(service, LateStep::Postpone(nodes)));
         }
         updated.is_empty()
     }
@@ -184,7 +180,7 @@ impl<'a> ServicePlan<'a> {
             && service_of_one_off(&service.name).is_none()
             && state.allows(kinds::LATE_UPDATES)
         {
-            self.commands.push(command(service, LateStep::Suspend));
+            self.commands.push(late_command(service, LateStep::Suspend));
         }
     }
 
@@ -202,7 +198,7 @@ impl<'a> ServicePlan<'a> {
         let node = failed_task.map(|task| task.node).or_else(|| self.node_in_turn())?;
         let is_late = service.late_node(node).is_some() && !service.spec().has_one_task();
         (is_late || service.has_resumed_rollout())
-            .then(|| command(service, LateStep::Fail(node, reason.into())))
+            .then(|| late_command(service, LateStep::Fail(node, reason.into())))
     }
 
     /// Returns the node for which the update has been waiting: one whose new task is not up, or else

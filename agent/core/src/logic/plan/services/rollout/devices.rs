@@ -3,7 +3,7 @@
 //! Devices take *turns*: one goes first, and after its success a tenth at a time. Each device
 //! succeeds or fails by itself. `state/devices/fleet.rs` says how far each one has got.
 
-use super::{PREDECESSOR_STILL_RUNS, ServicePlan, absent_nodes::command};
+use super::{PREDECESSOR_STILL_RUNS, ServicePlan, late_command};
 use crate::logic::{
     plan::{
         PlanInput,
@@ -218,7 +218,7 @@ impl<'a> ServicePlan<'a> {
             turns.extend(due.into_iter().take(tally.free_turns(self.max_parallel_replacements())));
         }
         if !turns.is_empty() {
-            self.commands.push(command(service, LateStep::Turn(turns)));
+            self.commands.push(late_command(service, LateStep::Turn(turns)));
         }
     }
 
@@ -254,7 +254,7 @@ impl<'a> ServicePlan<'a> {
             // The next plan gives out turns and tasks, when it knows of these failures.
             self.commands.retain(|command| matches!(command, Command::TaskStop(_)));
             for (device, reason) in failures.into_iter().take(ATTEMPTS_PER_PLAN) {
-                self.commands.push(command(service, LateStep::Fail(device.node.id, reason)));
+                self.commands.push(late_command(service, LateStep::Fail(device.node.id, reason)));
             }
         } else if is_in_progress && fleet.must_stop(service) {
             self.end_rollout(Rollout::Stopped(halt_reason(service, fleet)));

@@ -33,7 +33,7 @@ use disco_model::{
     services::{
         migration::service_of_migration_job,
         service::{Replicas, ServiceSpec, service_of_one_off},
-        service_record::{Rollout, ServiceRecord},
+        service_record::{LateStep, Rollout, ServiceRecord},
         task::TaskRecord,
     },
 };
@@ -663,4 +663,9 @@ impl<'a> ServicePlan<'a> {
     fn max_parallel_replacements(&self) -> usize {
         self.service.spec().update.parallel.max(1) as usize
     }
+}
+
+/// Returns the command that makes `step` in the late update of the service's newest version.
+fn late_command(service: &ServiceRecord, step: LateStep) -> Command {
+    Command::ServiceLateUpdate { service: service.name.clone(), version: service.version, step }
 }

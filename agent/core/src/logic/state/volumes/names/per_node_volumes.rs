@@ -15,7 +15,7 @@ use std::{borrow::Cow, ops::Bound};
 
 impl State {
     /// Returns `spec` with the names of the volumes that it mounts on `node`.
-    pub fn spec_on<'a>(&self, spec: &'a ServiceSpec, node: NodeId) -> Cow<'a, ServiceSpec> {
+    pub(crate) fn spec_on<'a>(&self, spec: &'a ServiceSpec, node: NodeId) -> Cow<'a, ServiceSpec> {
         let mut spec = Cow::Borrowed(spec);
         if spec.has_per_node_volumes()
             && let Some(node) = self.nodes.get(&node)

@@ -7,7 +7,10 @@
 //! *silent* node, one that has sent nothing for a moment, so that it does not block the others.
 //! Without following, many devices are read in groups, and each group is merged by itself.
 
-use super::{device_logs::DeviceReader, history_store::ingress_log_number, requests, usage};
+mod devices;
+
+use self::devices::DeviceReader;
+use super::{history_store::ingress_log_number, requests, usage};
 use crate::drivers::api::Api;
 use async_channel::{Receiver, Sender, TryRecvError};
 use disco_model::{

@@ -1,9 +1,9 @@
-//! Reads the logs of one device among many, for the merge in `logs.rs`.
+//! Reads the logs of one device among many, for the merge in `mod.rs`.
 //!
 //! A device may be off, slow or stolen, and must not hold up the lines of the others. So its time
 //! and its bytes are bounded, and a follower resumes it alone when it returns.
 
-use super::logs::{Lines, LogNode, failure_line};
+use super::{Lines, LogNode, failure_line};
 use crate::drivers::api::Api;
 use async_channel::{Receiver, Sender};
 use disco_model::base::limits::DEVICE_LOG_BYTES_MAX;
