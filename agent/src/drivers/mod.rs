@@ -6,7 +6,6 @@ pub mod acme;
 pub mod api;
 pub(crate) mod artifacts;
 pub mod copies;
-pub(crate) mod devices;
 pub mod disk_space;
 pub mod dns;
 pub mod docker;

@@ -314,6 +314,9 @@ fn stage() -> (Vec<Daemon>, Vec<(&'static str, Intruder)>) {
     until("the removed node is not listed any more", BOUND, || {
         (leader.status().ok()?.nodes.len() == 4).then_some(())
     });
+    leader.until("the device has named its release", |status| {
+        status.nodes.iter().any(|node| node.is_device() && !node.release.is_empty())
+    });
     (vec![leader, foreign, manager, worker, device, removed], callers)
 }
 

@@ -84,7 +84,11 @@ fn an_unknown_word_is_named_with_the_most_similar_known_one() {
             "`--role` cannot be `king`",
             "it is one of: manager, worker, device",
         ),
-        ("token create", "`disco token create` needs --role", "it is one of: manager, worker"),
+        (
+            "token create",
+            "`disco token create` needs --role",
+            "it is one of: manager, worker, device",
+        ),
         (
             "token create --role worker --ttl soon",
             "`soon` is not a duration",

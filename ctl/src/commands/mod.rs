@@ -4,6 +4,7 @@ pub mod cluster;
 pub mod completion_names;
 mod destination;
 pub mod files;
+mod fleet_key;
 pub mod machines;
 pub mod network;
 mod node_name;

@@ -24,8 +24,10 @@ use crate::{
         upgrade::{Program, with_own_program},
     },
     drivers::{
-        api::{Api, History, KeySockets, clients::first_apply},
-        devices::upgrade::DeviceUpgrade,
+        api::{
+            Api, History, KeySockets,
+            clients::{devices::upgrade::DeviceUpgrade, first_apply},
+        },
         docker::DockerWatch,
         images,
         images::Images,

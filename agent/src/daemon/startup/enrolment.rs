@@ -8,7 +8,7 @@ use crate::{
         config::Config,
         data_dir::{DataDir, Identity},
     },
-    drivers::devices::enrolment::Progress,
+    drivers::api::clients::devices::enrolment::Progress,
 };
 use disco_model::{
     base::{ids::NodeId, limits::NAME_BYTES_MAX},

@@ -16,7 +16,7 @@ use crate::{
         data_dir::{DataDir, DataDirError, Identity},
     },
     drivers::{
-        devices::enrolment::Progress,
+        api::clients::devices::enrolment::Progress,
         peers::join::{Answer, JoinAccepted, JoinRequest, ask},
         store::{OpenMode, Store, StoreError},
     },

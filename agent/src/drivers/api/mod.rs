@@ -31,6 +31,7 @@ mod watch;
 pub(crate) use services::{before_join, health::NodeHealth};
 pub(crate) use tasks::{history_store::History, key_sockets::KeySockets};
 
+use self::clients::devices::{stock::ProgramStock, upgrade::ReleaseNews};
 use self::{
     activity::Activity,
     authorizer::Authorizer,
@@ -40,7 +41,6 @@ use self::{
 };
 use crate::drivers::{
     artifacts::Artifacts,
-    devices::{stock::ProgramStock, upgrade::ReleaseNews},
     docker::DockerWatch,
     images::Images,
     inbox::ReplicaHandle,

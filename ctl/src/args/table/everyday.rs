@@ -247,6 +247,11 @@ const SSH: Flag = valued(
     "for a move from or to Docker: the SSH login for Docker's machine, if hosts.js has none",
 );
 
+/// Returns the value of [`NODE`].
+pub(super) fn node(words: &ParsedArguments) -> Option<String> {
+    words.value("node").map(str::to_owned)
+}
+
 /// Parses the flags for moving a stack from or to Docker. They are an error without `switch`, the
 /// flag that requests the move (`from-docker` or `to-docker`).
 fn docker_args(w: &ParsedArguments, switch: &str) -> Result<DockerArgs, Failure> {
@@ -678,7 +683,7 @@ SERVICE.
 With --node, only the tasks on that node restart, and no files are sent. Otherwise absent devices restart when they return.",
         parse: |w| {
             Ok(Command::Everyday(EverydayCommand::Restart {
-                node: super::services::node(w),
+                node: node(w),
                 timeout: seconds(w, "timeout")?,
                 services: w.rest(0),
                 wait: !w.switch("no-wait"),

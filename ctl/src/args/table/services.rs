@@ -2,7 +2,7 @@
 
 use super::{
     ALL, Command, FOLLOW, STALE, Spec, YES,
-    everyday::{NO_COLOR, NO_DEPS, NODE, QUIET_PULL},
+    everyday::{NO_COLOR, NO_DEPS, NODE, QUIET_PULL, node},
     folder::NO_WAIT,
     may_have, needs, switch, takes_rest, valued,
     volumes::{AT, BackupChoice, SNAPSHOT},
@@ -507,10 +507,6 @@ fn user(words: &ParsedArguments) -> Result<Option<String>, Failure> {
             .hint("write USER or USER:GROUP, like `www-data` or `33:33`"));
     }
     Ok(user)
-}
-
-pub(super) fn node(words: &ParsedArguments) -> Option<String> {
-    words.value("node").map(str::to_owned)
 }
 
 fn exec(words: &ParsedArguments) -> Result<Command, Failure> {

@@ -4,13 +4,12 @@
 //! This process derives a key from the passphrase, and never sends the passphrase itself. The
 //! cluster stores the key as a secret, and uses it to encrypt all later backups.
 
-use super::ca::fleet_key;
 use crate::{
     cluster::{
         client::{CallError, Client},
         status_watch::StatusWatch,
     },
-    commands::{projects::secret, session::ClusterSession},
+    commands::{fleet_key, projects::secret, session::ClusterSession},
     folder::{
         context::Context,
         files::{read_whole, replace_file},

@@ -1,10 +1,9 @@
 //! `disco token create | ls | rotate | revoke`: the tokens with which machines join the cluster.
 
-use super::ca::fleet_key;
 use crate::{
     args::table::TokenCommand,
     cluster::client::{CallError, Client, ManagerList, mismatched},
-    commands::session::ClusterSession,
+    commands::{fleet_key, session::ClusterSession},
     provider,
     render::json,
     terminal::{

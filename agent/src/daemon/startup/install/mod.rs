@@ -6,7 +6,7 @@
 mod card;
 mod options;
 
-use crate::drivers::devices::enrolment::Progress;
+use crate::drivers::api::clients::devices::enrolment::Progress;
 use disco_os::{digest::Digest, machine, process, syscall};
 use disco_provider::unit::{self, AS_NODE, DATA_DIR, ENROLMENT_PROGRESS};
 use options::{HELP, Options};

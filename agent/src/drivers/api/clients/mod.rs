@@ -1,4 +1,6 @@
-//! Clients that call this node's own API through its control socket, as `disco` would.
+//! Clients of the API: those that call this node's control socket, as `disco` would, and those
+//! with which devices get their programs.
 
+pub(crate) mod devices;
 pub(crate) mod first_apply;
 pub(crate) mod transfer;

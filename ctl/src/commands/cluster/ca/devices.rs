@@ -1,9 +1,8 @@
 //! The part that devices have in `disco ca rotate`, and the command `disco node take-over`. Both
 //! sign a statement with the fleet key, which each device follows when it is next online.
 
-use super::fleet_key;
 use crate::{
-    commands::{cluster::token, session::ClusterSession},
+    commands::{cluster::token, fleet_key, session::ClusterSession},
     provider,
     terminal::{
         message::{Exit, Failure, FailureContext as _},

@@ -4,7 +4,6 @@
 //! (CA) while everything keeps running.
 
 pub(super) mod devices;
-pub(super) mod fleet_key;
 
 use super::{admins, connect};
 use crate::{

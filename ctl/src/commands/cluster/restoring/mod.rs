@@ -8,9 +8,10 @@ pub(super) mod drill;
 pub(in crate::commands) mod missing;
 mod volumes;
 
-use super::{bootstrap, ca::fleet_key};
+use super::bootstrap;
 use crate::{
     cluster::{client::Client, rollout},
+    commands::fleet_key,
     project::{Project, disks, ports},
     terminal::{
         message::{Exit, Failure, FailureContext as _},

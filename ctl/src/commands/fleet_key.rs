@@ -35,7 +35,7 @@ use std::{
 const CANNOT_READ: &str = "cannot read the fleet key";
 
 /// Returns what the cluster has of the fleet key.
-pub(in crate::commands) async fn view(client: &mut Client) -> Result<FleetView, Failure> {
+pub(super) async fn view(client: &mut Client) -> Result<FleetView, Failure> {
     match client.read(false, Query::Fleet(v1::Done {})).await {
         Ok(read_reply::Result::Fleet(bytes)) => {
             codec::decode(&bytes).map_err(|_| mismatched().failure(CANNOT_READ))
@@ -51,7 +51,7 @@ pub(in crate::commands) async fn view(client: &mut Client) -> Result<FleetView, 
 
 /// Makes sure that the cluster has a fleet key for the devices that are about to enrol. Says so if
 /// no backup has the key yet.
-pub(in crate::commands) async fn ensure(session: &mut ClusterSession) -> Result<(), Failure> {
+pub(super) async fn ensure(session: &mut ClusterSession) -> Result<(), Failure> {
     let view = view(&mut session.client).await?;
     if view.sealed_key.is_some() {
         return Ok(());
@@ -87,7 +87,7 @@ pub(in crate::commands) async fn ensure(session: &mut ClusterSession) -> Result<
 ///
 /// A cluster without devices gets a key too. Later, when its first device enrols, the passphrase is
 /// not at hand, and the nightly backups would lack the key.
-pub(in crate::commands) async fn store(
+pub(super) async fn store(
     client: &mut Client,
     context: &Context,
     out: Out,
