@@ -159,7 +159,9 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
             channel.fleet_client().readmit(v1::ReadmitRequest::default()).await.map(drop)
         }
         "DeviceUpgrade/Check" => {
-            channel.device_upgrade_client().check(v1::DeviceCheck::default()).await.map(drop)
+            // The leader records the version that a device names, so name the true one.
+            let check = v1::DeviceCheck { version: agent::VERSION.into(), ..Default::default() };
+            channel.device_upgrade_client().check(check).await.map(drop)
         }
         "DeviceUpgrade/Download" => {
             channel.device_upgrade_client().download(v1::DownloadRequest::default()).await.map(drop)
