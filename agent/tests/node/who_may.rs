@@ -160,7 +160,8 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
         }
         "DeviceUpgrade/Check" => {
             // The leader records the version that a device names, so name the true one.
-            let check = v1::DeviceCheck { version: agent::VERSION.into(), ..Default::default() };
+            let check =
+                v1::DeviceCheck { version: env!("DISCO_VERSION").into(), ..Default::default() };
             channel.device_upgrade_client().check(check).await.map(drop)
         }
         "DeviceUpgrade/Download" => {
