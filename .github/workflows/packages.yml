@@ -85,7 +85,7 @@ jobs:
           sudo chmod go-w /usr/local/bin
       - run: |
           fingerprint=$(ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub | cut -d' ' -f2)
-          scripts/smoke/run dist "$USER@$(hostname -I | cut -d' ' -f1)" --host-key "$fingerprint"
+          scripts/releasing/smoke/run dist "$USER@$(hostname -I | cut -d' ' -f1)" --host-key "$fingerprint"
       - if: failure()
         run: sudo journalctl --no-pager --unit 'disco*'
 

@@ -1,9 +1,9 @@
 //! Sends durable writes as fast as possible. Each client sends its next write as soon as its
 //! previous write is answered.
 //!
-//! This measures Disco, and also etcd for comparison (`scripts/compare`). Each client has one open
-//! connection. A client writes to etcd over the HTTP API, and to Disco over mutual TLS and gRPC, as
-//! the command `disco` does.
+//! This measures Disco, and also etcd for comparison (`scripts/measuring/compare`). Each client has
+//! one open connection. A client writes to etcd over the HTTP API, and to Disco over mutual TLS and
+//! gRPC, as the command `disco` does.
 
 use crate::load::{self, Identity, LoadError, Report, Tally};
 use proto::{

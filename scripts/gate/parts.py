@@ -416,7 +416,13 @@ EXTRA = [
     ),
     # The release for arm64, and the memory of a node there in a few typical states, in a virtual machine.
     Job("arm64:build", ["scripts/static", "aarch64", "--memprof"], ["tools:rust"], ["binutils"], patient=True, lock="target/static"),
-    Job("arm64:memory", ["scripts/footprint", "idle", "tasks", "script"], ["arm64:build"], patient=True, env={"DISCO_NO_BUILD": "1"}),
+    Job(
+        "arm64:memory",
+        ["scripts/measuring/footprint", "idle", "tasks", "script"],
+        ["arm64:build"],
+        patient=True,
+        env={"DISCO_NO_BUILD": "1"},
+    ),
     # The smoke test of a package, from this machine to an emulated arm64 server.
     replace(fetch("arm64-server", "scripts/tools vm arm64-server builder-aarch64"), name="arm64:tools"),
     Job(
@@ -481,7 +487,7 @@ def measurement(name: str, *after: str, needs: Sequence[str]) -> Job:
     return replace(scenes(name, needs=needs), after=["release:build", *after], env=RELEASE, slow=True, lock="bench")
 
 
-# These are in no tier. scripts/bench, scripts/compare and ctl/tests/packages start most of them too.
+# These are in no tier. scripts/bench, scripts/measuring/compare and ctl/tests/packages start most of them too.
 BY_NAME = [
     measurement("bench/speed", needs=[*DOCKER, "iperf3", "sockperf"]),
     measurement("bench/ingress-speed", "tools:network", needs=["caddy", "haproxy", "nghttp2-client", "nginx-light"]),

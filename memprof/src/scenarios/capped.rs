@@ -3,7 +3,7 @@
 //! survive.
 //!
 //! This scenario makes a control group, so it needs cgroup v2 and the right to create groups, as in
-//! the virtual machine of `scripts/footprint`.
+//! the virtual machine of `scripts/measuring/footprint`.
 
 use super::{Outcome, ScenarioError, file_error};
 use crate::{

@@ -94,6 +94,9 @@ class Changes(unittest.TestCase):
 
 class Index(unittest.TestCase):
     def test_the_readme_of_the_scripts_names_each_of_them(self):
-        listed = set(re.findall(r"^\| `([^`/]+)/?` \|", (ROOT / "scripts/README.md").read_text(), re.MULTILINE))
-        present = {path.name for path in (ROOT / "scripts").glob("[a-z]*[!~]") if os.access(path, os.X_OK) or path.suffix == ".sh"}
-        self.assertEqual(listed, present)
+        listed = set(re.findall(r"^\| `([^`]+?)/?` \|", (ROOT / "scripts/README.md").read_text(), re.MULTILINE))
+        scripts = ROOT / "scripts"
+        folders = {"measuring", "releasing"}
+        paths = [path for folder in (".", *folders) for path in (scripts / folder).glob("[a-z]*[!~]")]
+        present = {str(path.relative_to(scripts)) for path in paths if os.access(path, os.X_OK) or path.suffix == ".sh"}
+        self.assertEqual(listed, present - folders)

@@ -100,7 +100,7 @@ def outdated_shop(stage: Stage) -> None:
 def serve_release(stage: Stage) -> str:
     """Packs the programs as a release has them. Returns the address of its folder."""
     folder, name = stage.work / "release", f"disco-0-linux-{platform.machine()}"
-    write_files(folder, {"install.sh": (ROOT / "scripts/install.sh").read_text()})
+    write_files(folder, {"install.sh": (ROOT / "scripts/releasing/install.sh").read_text()})
     with tarfile.open(folder / f"{name}.tar.gz", "w:gz", compresslevel=0, dereference=True) as archive:
         for program in ("disco", "discod"):
             archive.add(programs() / program, f"{name}/{program}")

@@ -1,6 +1,7 @@
 //! Serves the files of the web page, which are part of this program.
 //!
-//! `page/uplot` has unchanged files of the npm package `uplot`, whose version `scripts/sbom` names.
+//! `page/uplot` has unchanged files of the npm package `uplot`, whose version
+//! `scripts/releasing/sbom` names.
 
 use crate::web::{Answer, answer};
 use hyper::http::{HeaderValue, StatusCode, header};

@@ -1,4 +1,4 @@
-"""The steps that prove a build of Disco on a cluster. `scripts/smoke/run` and `scripts/real-cloud` both run them."""
+"""The steps that prove a build of Disco on a cluster. `scripts/releasing/smoke/run` and `scripts/real-cloud` both run them."""
 
 from __future__ import annotations
 
