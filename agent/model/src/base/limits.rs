@@ -1,8 +1,9 @@
 //! All limits in one place. They bound every size, queue length and duration that outside input
 //! could increase. Each name includes its unit: bytes, milliseconds, or the things that are
 //! counted.
-//! `scripts/references` makes docs/reference/limits.md from this file, with a section for each `//
-//! # Title`.
+//!
+//! A limit that users can reach also needs a row in scripts/limits.md.in, from which
+//! `scripts/references` makes docs/reference/limits.md.
 
 use super::duration::DAY_MS;
 
