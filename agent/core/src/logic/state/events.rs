@@ -3,13 +3,7 @@
 //! The newest `EVENTS_KEPT` events are kept without gaps, for scripts and `disco events -f`. Before
 //! them comes the *history*: up to `OLDER_EVENTS_KEPT` older events, without the routine ones.
 
-// Details of the behaviour, as users see it:
-//
-// Read-only certificates also see who has caused an event.
-//
-// `node.booted` appears when the node reaches the leader after a boot, so several boots without
-// contact give one event. It calls a shutdown clean if `discod` was asked to stop. A restart or an
-// upgrade of `discod` is no boot.
+// The manual has the rules for users: docs/reference/monitoring.md#events.
 
 use super::State;
 use crate::logic::kinds;

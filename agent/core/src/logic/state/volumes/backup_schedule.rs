@@ -5,20 +5,12 @@
 //! database is backed up first, every file that it refers to is also in the later backup of the
 //! files, unless the file was deleted in between.
 
-// Details of the behaviour, as users see it:
-//
-// `discod` reads the time zone at startup. A missed backup runs as soon as possible. A failed
-// backup is retried after an hour, and after three failures only once a night. With `every`, the
-// status reports a backup once it is late by half of the interval, but by at least one hour and at
-// most 12.
-//
-// If several services use a volume, `before` runs in the first running one of the volume's project,
-// in backup order and then by name.
+// The manual has the rules for users: docs/reference/backups.md#how-backups-are-made.
 //
 // Services with a PostgreSQL, MySQL, MariaDB or MongoDB image come first. After them, each service
 // precedes the services that link to it or wait for it. A round skips a volume with a longer
-// `every`. If `every` is below 15 minutes, the interval is extended where necessary to 20 times
-// the last pause.
+// `every`. If several services use a volume, `before` runs in the first running one of the volume's
+// project, in this order and then by name.
 
 use crate::logic::{
     kinds,

@@ -6,29 +6,11 @@
 //!
 //! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
 
-// Details of the behaviour, as users see it:
+// The manual has the rules for users: docs/reference/backups.md#going-back.
 //
-// When a user switches back to a lost node's data, the restored volume goes to the trash, and a
-// new backup is made at once. The cluster does not terminate or replace a machine that holds such
-// data.
-//
-// A date alone in `--at` means the start of that day. Every restore restarts the services that
-// mount the volume, including jobs. With `--from FOLDER`, the volume is replaced only after all
-// files have arrived, and the old data stays for 7 days.
-//
-// `disco volume restore` exits with code 0 once the volume's services are running. If a service
-// still needs another volume restored, the command says so and does not wait for that service. A
-// restore first checks that the node has enough disk space. Blocks of 4 KiB that contain only
-// zeros become holes in sparse files, and need no space.
-//
-// A restore needs only the backup's snapshot and pack files. A damaged backup never replaces its
-// volume.
-//
-// To salvage the readable files of a damaged backup, restore it into a new volume with `--as`.
-// This works if you select that backup, or if all backups are damaged. `disco` names the first of
-// the unreadable files, and exits with code 1. The full list is in `.NAME.NUMBER.lost`, next to
-// the new volume's folder. If the listing of the backup's root folder is damaged, nothing can be
-// restored from that backup.
+// A restore needs only the backup's snapshot and pack files. Blocks of 4 KiB that contain only
+// zeros become holes in sparse files, and need no space. If the listing of the backup's root folder
+// is damaged, nothing can be salvaged from that backup.
 
 use super::copies::BackupCause;
 use crate::logic::{

@@ -8,21 +8,7 @@
 //!
 //! A volume whose name begins with `/` is a bind mount of that host path.
 
-// Details of the behaviour, as users see it:
-//
-// - Only one move runs at a time, and it survives restarts of nodes and of the leader. Finished
-//   jobs that use the volume run again afterwards.
-// - The backup options `skip` and `rate` do not apply. Sockets and devices are skipped, except for
-//   overlay whiteouts.
-// - If another placement constraint excludes the target node, the move is refused before anything
-//   stops.
-// - The move fails if one step fails six times, or if a node involved is lost for 30 seconds. The
-//   services then keep using the old volume.
-// - A bind mount that one task writes to moves to the same path, which must be missing or empty on
-//   the target node. The old folder is left unchanged. Stop any host program that writes to the
-//   folder first.
-// - A bind mount cannot move if replicas or other projects also mount it, or if it overlaps
-//   another writable mount.
+// The manual has the rules for users: docs/reference/volumes.md#moving-a-volume.
 
 use super::{copies::name_for_device, first_starts::imports::import_of_copy};
 use crate::logic::state::{State, apply::CommandOutcome, events::bounded};

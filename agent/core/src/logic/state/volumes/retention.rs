@@ -4,28 +4,7 @@
 //!
 //! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
 
-// Details of the behaviour, as users see it:
-//
-// The state lists all backups that thinning has kept, and up to 65 others per repository (fewer if
-// the cluster has more than 64 repositories).
-//
-// - A long gap between two backups counts as at most a quarter of `keep`, or twice `every` if that
-//   is longer, so it does not expire all earlier backups. Frequent backups expire in batches, up
-//   to a day late.
-// - The backups of a removed volume stay for `keep`, and `disco scale` does not terminate the
-//   machine that stores them. `volume copies`, `restore` and `password` still accept the volume's
-//   name. `disco volume forget NAME` deletes the backups. If the volume still exists, that command
-//   deletes only its earlier repositories.
-// - Disco starts a new repository after damage, and when the destination changes. A volume has at
-//   most 12 repositories. Beyond that, the repository with the shortest history is deleted, with
-//   the event `volume.copies_deleted`.
-// - Removing a node deletes the backups that it stores, and the affected volumes are backed up
-//   again. `disco scale` and client.js terminate other machines first, and require consent if a
-//   volume would lose its last backup. `cluster.scale()` in cluster.js cannot ask.
-//
-// When a listed backup expires, the unlisted backups with an earlier date are deleted too. These
-// dates come from the clock of the volume's node. So if that clock was far ahead during one
-// backup, its expiry can delete unlisted backups that were made after it. Listed backups are safe.
+// The manual has the rules for users: docs/reference/backups.md#how-long-backups-stay.
 
 use crate::logic::{
     kinds,

@@ -4,26 +4,18 @@
 //! A *round* is one run of the schedule, identified by its time. Volumes that are backed up
 //! together share their rounds, and keep the same ones. Backups without a round are not thinned.
 
-// Details of the behaviour, as users see it:
+// The manual has the rules for users: docs/reference/backups.md#frequent-backups.
 //
-// Thinning runs every four hours. Volumes that are backed up together retain backups from the same
-// rounds. Only snapshots that the cluster has recorded as scheduled and that have the tag
-// `disco:thinnable` are deleted, and never:
+// Thinning runs every four hours, and reads all snapshots of the repository. Only snapshots that
+// the cluster has recorded as scheduled and that have the tag `disco:thinnable` are deleted, and
+// never:
 //
-// - manual backups, or backups from before an update;
 // - backups made together with a volume that is backed up hourly or less often;
 // - the backups that `retention.rs` always retains;
 // - a backup that a standby or a restore in this cluster is using (a drill does not count, because
 //   the cluster does not know of it);
 // - the last backup before a longer gap, or before the volume's data was replaced;
 // - backups made by release d30103e3 or earlier, or inherited by a restored cluster.
-//
-// Each thinning reads all snapshots of the repository. After an upgrade from d30103e3, the cost
-// therefore falls only as the older backups expire. To expire them sooner, lower `keep`.
-//
-// With `every: "5m"`, up to 72 steps of five minutes remain, 46 of an hour, and one for each
-// further day. Each of the 8,640 backups a month takes a few dozen requests and one upload of the
-// cluster backup, even if nothing has changed.
 
 use super::retention::ask_for_pruning;
 use crate::logic::{

@@ -2,48 +2,12 @@
 //! in an S3 bucket, or in a folder. A volume has one repository for each location that it has used.
 //! Each volume and each repository has a number as its ID.
 
-// Details of the behaviour, as users see it:
-//
-// A single mounted file is backed up as a folder that contains only that file. Disco writes to a
-// host folder only when the whole cluster is restored. `backup: false` on a bind mount clears the
-// status note that it has no backup.
-//
-// Each project has its own `keep` and `rate`. A project created by release 88f832cc or earlier
-// switches to the first project's destination at the next apply of the first project.
-//
-// If a different disk is mounted at a backup folder's path, the old backups count as damaged, and
-// a new repository begins. If that disk is full, the backup fails, and its oldest backups are
-// deleted to make space for the next attempt. A deploy certificate needs the permission `node` to
-// choose a folder.
-//
-// - Disk space. The first backup in a repository must fit into half of the target node's free disk
-//   space. Later backups leave a tenth of the disk free (at most 10 GiB). If the node is full and
-//   cannot free any space, the next attempt uses another node. `disco volume backup --to n3`
-//   chooses the node. The nodes of the provider `local` share one disk, so their backups do not
-//   survive a failure of that disk.
-// - Backups are incremental. Only changes are transferred, at up to 20 MiB a second, through the
-//   leader. The data is encrypted on the volume's node. Only managers, and nodes that have held
-//   the volume, can decrypt it.
-// - Concurrency. Each node takes part in one nightly backup at a time, and only one nightly backup
-//   at a time goes to S3; the volumes of one service count as one. Restores, standbys, backups
-//   before an update, and backups with an `every` of at most 15 minutes do not wait in this queue.
-// - A backup continues if you interrupt `disco`.
+// The manual has the rules for users: docs/reference/backups.md.
 //
 // Each backup first checks that the repository's files exist and have the right length. Afterwards
-// it verifies the new data and a part of the older data. After damage, the status has a note for a
-// week, and the damaged repository stays for `keep`.
-//
-// If `verify` is a week or less, a volume of up to 64 MiB is verified in full every day, and a
-// volume of up to 512 MiB at each `disco volume backup`. A volume's earlier repositories are not
-// verified.
-//
-// A bucket may accept a backup but refuse the download, for example because of a daily limit. Such
-// a backup is still valid for a restore. `disco volume copies` marks this backup and later backups
-// as not verified, `disco status` shows a note, and no earlier backup is deleted. This state
-// clears when `disco volume backup` has read a whole backup, or after a `verify` period without
-// such a failure.
-//
-// A folder on one node cannot receive the backups of other nodes.
+// it verifies the new data and a part of the older data. If `verify` is a week or less, a volume of
+// up to 64 MiB is verified in full every day, and a volume of up to 512 MiB at each `disco volume
+// backup`.
 
 mod devices;
 mod locations;

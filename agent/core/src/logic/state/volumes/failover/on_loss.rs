@@ -8,28 +8,15 @@
 //! complete. Volumes that are used together then replace the old ones in a single step. Until then
 //! the old volumes are untouched, so the restore is cancelled if their node returns.
 
-// Details of the behaviour, as users see it:
+// The manual has the rules for users: docs/reference/backups.md#without-a-person.
 //
 // Tasks without a leader get their stop signal after two thirds of the `restore` timeout, and are
-// killed after five sixths. They start again when a leader responds, regardless of their `restart`
-// policy. Changing `on_loss` restarts the tasks once.
-//
-// - If volumes that are restored together have different timeouts, the longest applies.
-// - The cluster keeps waiting if the node with the newest backup is also lost, if a service writes
-//   to a bind mount, or if tasks were started without `on_loss`.
-// - A new leader restarts the timeout. A failed restore is retried after the same timeout.
-// - If the newest backup is damaged, Disco uses an older backup. A service's volumes may then be
-//   from different points in time.
-// - The runner (the process that supervises the tasks) kills the tasks even if `discod` hangs,
-//   exits or restarts. The nodes' clocks need not agree, and their speeds may differ by 10 %.
-// - Fencing fails if the runner also hangs, or exits and is not restarted. After a machine wakes
-//   from sleep, the tasks run for up to a second. A paused virtual machine may not notice the
-//   pause. In these cases, the tasks write only to the old volume.
+// killed after five sixths. The runner does that even if `discod` hangs, exits or restarts. The
+// nodes' clocks need not agree, and their speeds may differ by 10 %. After a machine wakes from
+// sleep, the tasks run for up to a second.
 //
 // A node announces its shutdown whenever `discod` gets SIGTERM, and tries for ten seconds to reach
-// a leader. The restore then waits at least 30 minutes. If most managers were shut down at once,
-// this wait applies to each node that was running then. A machine that its cloud reports as
-// terminated gets no extra wait.
+// a leader. A machine that its cloud reports as terminated gets no extra wait.
 
 use crate::logic::{
     kinds,

@@ -7,17 +7,10 @@
 //!
 //! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
 
-// Details of the behaviour, as users see it:
+// The manual has the rules for users: docs/reference/backups.md#migrations-after-a-failover.
 //
-// A migration is rerun if it mounts a restored volume, or if it can reach a service of that volume
-// through `depends_on`, `after`, `links` or a network within its project.
-//
-// - The migration waits up to a minute for the stateful services to start. Until the migration
-//   finishes, the application runs on the old schema.
-// - A service restarts after its `update.before`.
-// - A failing migration gets five attempts, spread over at least 150 seconds. `disco status`
-//   reports the failure, and `disco restart SERVICE` tries again. `disco node restore` waits for
-//   the final result.
+// A rerun waits up to a minute for the stateful services to start. Its attempts are spread over at
+// least 150 seconds, and `disco node restore` waits for the final result.
 
 use crate::logic::{
     kinds,

@@ -6,19 +6,13 @@
 //!
 //! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
 
-// Details of the behaviour, as users see it:
+// The manual has the rules for users: docs/reference/backups.md#migrations-after-a-failover.
 //
-// A restart, a new secret or a new number of replicas does not count as a deploy.
-//
-// - The service restarts once, when the database is healthy and the migrations that the service
-//   depends on have finished. For up to a minute after the restore, Disco also waits for the
-//   database to listen on a TCP port.
-// - If the service fails to start, `disco node restore` waits for it until its `update.deadline`.
-// - Jobs, schedules, stopped or sleeping services, and services whose last update has failed are
-//   not restarted. In a Compose file, give a long-running job `restart: "no"`, unless another
-//   service waits for it to complete. Otherwise Disco takes it for a server.
-// - If you deploy the service before its database is ready, it still restarts afterwards, and
-//   `disco up` reports that its version was superseded.
+// A restart, a new secret or a new number of replicas does not count as a deploy. The service
+// restarts when the database is healthy and the migrations that the service depends on have
+// finished. For up to a minute after the restore, it also waits for the database to listen on a TCP
+// port. Jobs, schedules, stopped or sleeping services, and services whose last update has failed
+// are not restarted.
 
 use crate::logic::{
     kinds,

@@ -7,21 +7,17 @@
 //!
 //! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
 
-// Details of the behaviour, as users see it:
+// The manual has the rules for users: docs/reference/backups.md#without-a-person.
 //
 // After each backup, the standby downloads the changed parts of files, and renamed files in full.
 // The cluster picks another standby after four failures, or when the standby has been lost for ten
-// minutes.
+// minutes. A project's volumes on one node share a standby, if their services fit there. When a
+// volume changes its standby for this reason, the old one remains usable until the new one is
+// ready.
 //
-// - A standby is ready only when it has the images of the volume's services. The standby also
-//   pulls the images of the project's stateless services that may call those services. Other nodes
-//   can copy the images from the standby.
-// - A missing image can block the failover. `on_loss` and `disco node restore` do not restore a
-//   volume if the image of a service that mounts it cannot be pulled. The images of stopped
-//   services, finished jobs and stateless services are not required.
-// - A project's volumes on one node share a standby, if their services fit on that standby. When a
-//   volume changes its standby for this reason, the old standby remains usable until the new
-//   standby is ready.
+// The standby also pulls the images of the project's stateless services that may call the volume's
+// services. A failover does not wait for these, nor for those of stopped services and finished
+// jobs.
 
 use crate::logic::{
     kinds,

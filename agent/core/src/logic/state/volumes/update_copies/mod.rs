@@ -9,19 +9,7 @@
 //!
 //! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
 
-// Details of the behaviour, as users see it:
-//
-// The backup's time does not count towards `update.deadline`. `disco up` after `disco down` does
-// not wait for a backup if the image is unchanged. `disco plan --verbose` distinguishes four
-// cases:
-//
-// - The last backup has worked: if this backup fails, the update stops.
-// - It is the first backup, the last one has failed, or the service is new or scheduled: the
-//   update continues after a failure.
-// - There is no other node, folder or bucket: the backup goes to the volume's own disk, and the
-//   update continues even if disk space is short.
-// - No backup is made with `backup: false`, without a destination (a node with a `disk` share
-//   stores no backups), while the disk is away, or if a new repository would get more than 10 GiB.
+// The manual has the rules for users: docs/reference/backups.md#before-an-update.
 
 mod in_turn;
 mod last_pass;
