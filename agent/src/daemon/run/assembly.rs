@@ -63,7 +63,7 @@ use std::sync::Arc;
 ///
 /// To save stack memory, the parts are boxed and are created in a separate function (`start_node`).
 /// Each poll of a future reserves stack space for all its locals, even for those that it needs only
-/// at its start, and touches every page of that space. This used to cost 0.3 MB that was never
+/// at its start, and touches every page of that space. Without this, 0.3 MB would never be
 /// returned to the kernel.
 pub(super) struct RunningNode {
     ended: BoxedLocal<LoopExit>,
