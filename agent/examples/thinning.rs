@@ -18,7 +18,7 @@ use disco_model::{
         duration::DAY_MS,
         ids::{ClusterId, NodeId},
     },
-    command::{Command, JoiningNode, KINDS_KNOWN, Proposal},
+    command::{Command, FEATURE_LEVEL_MAX, JoiningNode, Proposal},
     volumes::{
         backup_options::{BackupOptions, NIGHTLY, VolumeBackupOptions},
         copies::{BackupRecord, Repository, Retention},
@@ -225,7 +225,7 @@ fn new_state() -> State {
         memory: 1 << 30,
         labels: BTreeMap::new(),
         instance: None,
-        newest_known_kind: KINDS_KNOWN,
+        feature_level: FEATURE_LEVEL_MAX,
     };
     let mut state = State::genesis(ClusterId(1), "bench".into(), Vec::new(), node, DAY_MS);
 

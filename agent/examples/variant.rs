@@ -7,7 +7,7 @@ use disco_core::logic::{
     replica::BuildFeatures,
     state::{CommandOutcome, State},
 };
-use disco_model::command::{Command, KINDS_KNOWN, Proposal};
+use disco_model::command::{Command, FEATURE_LEVEL_MAX, Proposal};
 use std::{
     fs::File,
     io::{Read, Seek, SeekFrom},
@@ -22,7 +22,7 @@ fn main() -> ExitCode {
     let is_checked = std::env::args().any(|argument| argument == "--check");
     let build = match variant().as_str() {
         "older" => {
-            BuildFeatures { newest_log_version: KINDS_KNOWN - 1, ..BuildFeatures::default() }
+            BuildFeatures { feature_level: FEATURE_LEVEL_MAX - 1, ..BuildFeatures::default() }
         }
         "crashes" if !is_checked => abort(),
         "hangs" if !is_checked => loop {

@@ -1,9 +1,10 @@
 //! The commands in the log. Only `logic/state/apply.rs` applies them.
 //!
-//! A *kind* is a generation of commands. Everything that one release adds, whether a new command or
-//! a new field of an old command, gets the same new kind, and that release raises `KINDS_KNOWN`. A
-//! command may enter the log only once the replicated limit (`State::kinds_allowed`) permits its
-//! kind. `agent/core/tests/rules/commands` records the bytes and the kind of every command.
+//! A *feature level* is a number that rises with the releases. Everything that one release adds,
+//! whether a new command or a new field of an old command, gets the same new level, and that
+//! release raises `FEATURE_LEVEL_MAX`. A command may enter the log only once the cluster
+//! (`State::feature_level`) has reached its level. `agent/core/tests/rules/commands` records the
+//! bytes and the feature level of every command.
 
 use super::{
     base::{
@@ -40,10 +41,10 @@ pub use super::{cluster::joiner::JoiningNode, projects::change::ProjectChange};
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// The newest kind of command this build understands.
-pub const KINDS_KNOWN: u32 = 14;
-/// The newest kind allowed in clusters that were created before `State::kinds_allowed` existed.
-pub const KINDS_BEFORE_CEILING: u32 = 5;
+/// The feature level of this build.
+pub const FEATURE_LEVEL_MAX: u32 = 14;
+/// The feature level of clusters that were created before the state recorded it.
+pub const FEATURE_LEVEL_IMPLICIT: u32 = 5;
 
 /// One log entry, as the leader proposed it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -63,7 +64,7 @@ pub struct Proposal {
     /// has this term.
     #[n(4)]
     pub fence: Option<u64>,
-    /// The name of the certificate that asked for the command (kind 13).
+    /// The name of the certificate that asked for the command (feature level 13).
     #[n(5)]
     pub author: Option<String>,
 }
@@ -78,7 +79,7 @@ pub enum Command {
     #[n(1)]
     Scale(#[n(0)] u32),
     /// Sets the desired number of nodes, like `Scale`. It also names the node that will be removed
-    /// afterwards, so that the new machine can be launched in that node's zone (kind 13).
+    /// afterwards, so that the new machine can be launched in that node's zone (feature level 13).
     #[n(289)]
     ScaleToReplace {
         #[n(0)]
@@ -109,10 +110,10 @@ pub enum Command {
         ttl_ms: u64,
         #[n(4)]
         uses: u32,
-        /// See `TokenRecord::labels` (kind 6).
+        /// See `TokenRecord::labels` (feature level 6).
         #[n(5)]
         labels: Option<TokenLabels>,
-        /// Replaces `hash` since kind 6.
+        /// Replaces `hash` since feature level 6.
         #[n(6)]
         key: Option<TokenKey>,
     },
@@ -154,7 +155,7 @@ pub enum Command {
         #[n(3)]
         memory: u64,
         #[n(4)]
-        commands_known: u32,
+        feature_level: u32,
     },
     // ---- what the leader's plan decides
     #[n(20)]
@@ -199,7 +200,7 @@ pub enum Command {
     /// A new leader announces itself. This is the first command of its term.
     #[n(25)]
     Leading(#[n(0)] NodeId),
-    // ---- scripts and services (kind 2)
+    // ---- scripts and services (feature level 2)
     /// A new version of the script's modules, which is active from this entry on.
     #[n(30)]
     ModulesPut(#[n(0)] BTreeMap<String, String>),
@@ -284,7 +285,7 @@ pub enum Command {
         #[n(2)]
         roll: Rollout,
     },
-    // ---- membership by hand (kind 3)
+    // ---- membership by hand (feature level 3)
     /// An administrator promotes or demotes this node. The plan carries this out as soon as it
     /// finds another node that can swap roles with this node.
     #[n(46)]
@@ -303,7 +304,7 @@ pub enum Command {
         #[n(1)]
         live: u32,
     },
-    // ---- replacing the CA (kind 5)
+    // ---- replacing the CA (feature level 5)
     /// This CA (certificate, DER) will replace the active CA. Every member of the group already has
     /// its key.
     #[n(48)]
@@ -325,7 +326,7 @@ pub enum Command {
         #[n(1)]
         certificate_status: CertificateStatus,
     },
-    // ---- the fleet key (kind 14)
+    // ---- the fleet key (feature level 14)
     #[n(370)]
     Fleet(#[n(0)] super::cluster::fleet::FleetChange),
     /// A device of the restored backup joins this cluster.
@@ -336,11 +337,10 @@ pub enum Command {
         #[n(1)]
         volumes: super::cluster::fleet::DeviceVolumes,
     },
-    // ---- upgrades (kind 6)
-    /// Raises the ceiling (the newest kind that the log may hold). From this entry on, no older
-    /// build can read the log.
+    // ---- upgrades (feature level 6)
+    /// Raises the cluster's feature level. From this entry on, no older build can read the log.
     #[n(51)]
-    KindsAllow(#[n(0)] u32),
+    FeatureLevelRaise(#[n(0)] u32),
     /// Changes nothing. Each member records the digest of its state at this entry, so that members
     /// can be compared.
     #[n(52)]
@@ -354,7 +354,7 @@ pub enum Command {
         #[n(1)]
         why: EndReason,
     },
-    /// `disco upgrade` records the programs that devices must run (kind 14).
+    /// `disco upgrade` records the programs that devices must run (feature level 14).
     #[n(340)]
     DeviceRelease {
         #[n(0)]
@@ -365,7 +365,7 @@ pub enum Command {
         #[n(2)]
         returns: bool,
     },
-    /// Records the program that a device has reported (kind 14).
+    /// Records the program that a device has reported (feature level 14).
     #[n(341)]
     DeviceProgram {
         #[n(0)]
@@ -373,7 +373,7 @@ pub enum Command {
         #[n(1)]
         program: Box<super::cluster::device_release::DeviceProgram>,
     },
-    // ---- the cluster's time (kind 6)
+    // ---- the cluster's time (feature level 6)
     /// Sets the cluster's time back to this earlier time, on which most voters' clocks agree.
     #[n(60)]
     ClockSetBack(#[n(0)] u64),
@@ -381,10 +381,10 @@ pub enum Command {
     /// this log index. No client retries a request that old.
     #[n(61)]
     ClientsForget(#[n(0)] u64),
-    // ---- volumes (kind 7)
+    // ---- volumes (feature level 7)
     #[n(90)]
     Volume(#[n(0)] VolumeChange),
-    // ---- pushed images (kind 7)
+    // ---- pushed images (feature level 7)
     /// From now on, `name` refers to the image with this digest. All managers already have the
     /// image.
     #[n(95)]
@@ -396,14 +396,15 @@ pub enum Command {
         digest: Digest,
         #[n(2)]
         bytes: u64,
-        /// The processor architectures that can run the image (kind 8). `None`: any, or not known.
+        /// The processor architectures that can run the image (feature level 8). `None`: any, or
+        /// not known.
         #[n(3)]
         architectures: Option<Architectures>,
     },
-    /// Adds the service of a build (kind 8).
+    /// Adds the service of a build (feature level 8).
     #[n(190)]
     BuildStart(#[n(0)] Box<BuildOrder>),
-    /// Records a node's processor architecture (kind 8).
+    /// Records a node's processor architecture (feature level 8).
     #[n(191)]
     NodeArchitecture {
         #[n(0)]
@@ -411,7 +412,7 @@ pub enum Command {
         #[n(1)]
         architecture: String,
     },
-    /// Records the host name of a node's machine (kind 11).
+    /// Records the host name of a node's machine (feature level 11).
     #[n(192)]
     NodeHostname {
         #[n(0)]
@@ -419,7 +420,7 @@ pub enum Command {
         #[n(1)]
         name: String,
     },
-    /// A node's daemon is about to stop on purpose, or runs again (kind 12).
+    /// A node's daemon is about to stop on purpose, or runs again (feature level 12).
     #[n(270)]
     NodeShutdown {
         #[n(0)]
@@ -428,7 +429,7 @@ pub enum Command {
         #[n(1)]
         boot: Option<u64>,
     },
-    /// Records the current boot of a node's machine (kind 13).
+    /// Records the current boot of a node's machine (feature level 13).
     #[n(285)]
     NodeBoot {
         #[n(0)]
@@ -436,10 +437,10 @@ pub enum Command {
         #[n(1)]
         boot: MachineBoot,
     },
-    /// Repeats the migration or the job of this service after a failover (kind 12).
+    /// Repeats the migration or the job of this service after a failover (feature level 12).
     #[n(271)]
     ServiceRerun(#[n(0)] String),
-    /// Records what a node has at the paths that services mount (kind 11).
+    /// Records what a node has at the paths that services mount (feature level 11).
     #[n(193)]
     NodePaths {
         #[n(0)]
@@ -448,7 +449,7 @@ pub enum Command {
         paths: BTreeMap<String, crate::volumes::host_paths::PathContent>,
     },
     /// A user abandons the node's files at this path, so that a later command in the same `Batch`
-    /// can remove the node (kind 11).
+    /// can remove the node (feature level 11).
     #[n(194)]
     PathAbandon {
         #[n(0)]
@@ -456,7 +457,7 @@ pub enum Command {
         #[n(1)]
         path: String,
     },
-    /// Records the size of a read-only folder on each node (kind 11).
+    /// Records the size of a read-only folder on each node (feature level 11).
     #[n(195)]
     FolderSizes {
         #[n(0)]
@@ -464,7 +465,7 @@ pub enum Command {
         #[n(1)]
         sizes: BTreeMap<NodeId, crate::volumes::host_paths::FolderCopy>,
     },
-    /// Records how much of its machine a node gives to the cluster (kind 8).
+    /// Records how much of its machine a node gives to the cluster (feature level 8).
     #[n(210)]
     NodeOffer {
         #[n(0)]
@@ -484,7 +485,7 @@ pub enum Command {
         #[n(1)]
         image: Image,
     },
-    // ---- schedules (kind 7)
+    // ---- schedules (feature level 7)
     /// The plan starts or skips a scheduled run that is due, and sets the time of the next run.
     /// Refused if `due_ms` is no longer the stored next time, so that no run starts twice.
     #[n(98)]
@@ -503,7 +504,7 @@ pub enum Command {
     #[n(100)]
     Certificate(#[n(0)] CertificateChange),
     /// Records that the cluster now manages the DNS records of this public name (`is_set`), or that
-    /// it has removed them (kind 7).
+    /// it has removed them (feature level 7).
     #[n(101)]
     DnsName {
         #[n(0)]
@@ -511,7 +512,7 @@ pub enum Command {
         #[n(1)]
         is_set: bool,
     },
-    /// The name or the labels in a node's configuration have changed (kind 7).
+    /// The name or the labels in a node's configuration have changed (feature level 7).
     #[n(110)]
     NodeDescribe {
         #[n(0)]
@@ -522,7 +523,7 @@ pub enum Command {
         labels: BTreeMap<String, String>,
     },
     /// An administrator renames a device, or changes these of its labels. An empty value removes a
-    /// label (kind 14).
+    /// label (feature level 14).
     #[n(310)]
     NodeSet {
         #[n(0)]
@@ -533,16 +534,16 @@ pub enum Command {
         labels: BTreeMap<String, String>,
     },
     /// The leader has posted a notice. The value is the new list of the problems that were posted
-    /// and have not ended (kind 7).
+    /// and have not ended (feature level 7).
     #[n(111)]
     Noticed(#[n(0)] PostedProblems),
     /// Creates a single-task service with the same environment as the named service. `disco run`
-    /// then runs a program in that task (kind 7).
+    /// then runs a program in that task (feature level 7).
     #[n(99)]
     ServiceRun(#[n(0)] String),
-    /// A part of the encoding of a command that is too large for one log entry (kind 8). The parts
-    /// follow each other in the log, and the command takes effect with the last part. If the leader
-    /// is lost before that, the next entry discards the parts.
+    /// A part of the encoding of a command that is too large for one log entry (feature level 8).
+    /// The parts follow each other in the log, and the command takes effect with the last part. If
+    /// the leader is lost before that, the next entry discards the parts.
     #[n(120)]
     Piece {
         /// The number of bytes in the earlier parts.
@@ -553,13 +554,14 @@ pub enum Command {
         #[n(2)]
         is_last: bool,
     },
-    /// Starts this service's migration, the command in its option `update.before` (kind 8).
+    /// Starts this service's migration, the command in its option `update.before` (feature level
+    /// 8).
     #[n(140)]
     ServiceMigrate(#[n(0)] String),
-    /// The autoscaler changes the number of tasks or nodes (kind 8).
+    /// The autoscaler changes the number of tasks or nodes (feature level 8).
     #[n(230)]
     Load(#[n(0)] super::machines::load::LoadChange),
-    /// Records what a node sees of its Docker (kind 8).
+    /// Records what a node sees of its Docker (feature level 8).
     #[n(220)]
     NodeDocker {
         #[n(0)]
@@ -568,7 +570,7 @@ pub enum Command {
         docker: Option<Box<DockerObservation>>,
     },
     /// A node's ingress has refused or dropped clients of public services. This command only adds
-    /// an event (kind 8).
+    /// an event (feature level 8).
     #[n(136)]
     NodeVisitors {
         #[n(0)]
@@ -576,8 +578,8 @@ pub enum Command {
         #[n(1)]
         trouble: VisitorProblem,
     },
-    /// The state of this manager differs from the majority's, so it must set its data aside (kind
-    /// 8).
+    /// The state of this manager differs from the majority's, so it must set its data aside
+    /// (feature level 8).
     #[n(135)]
     NodeDiffered {
         #[n(0)]
@@ -586,7 +588,7 @@ pub enum Command {
         #[n(1)]
         had_writes: bool,
     },
-    // ---- several projects on one cluster (kind 6)
+    // ---- several projects on one cluster (feature level 6)
     #[n(75)]
     Project {
         #[n(0)]
@@ -594,7 +596,7 @@ pub enum Command {
         #[n(1)]
         change: ProjectChange,
     },
-    // ---- administrators (kind 6)
+    // ---- administrators (feature level 6)
     /// A certificate for this key will be signed. The first such command adds the key to the list;
     /// later commands record a renewed certificate.
     #[n(70)]
@@ -606,7 +608,7 @@ pub enum Command {
         key: PublicKey,
         #[n(2)]
         by: CertificateRequester,
-        /// What the certificate allows (kind 8).
+        /// What the certificate allows (feature level 8).
         #[n(3)]
         scope: Option<super::cluster::admin::AdminScope>,
     },
@@ -652,7 +654,7 @@ pub enum Command {
         #[n(1)]
         version: u64,
     },
-    /// Advances the part of a service's update that absent nodes have postponed (kind 14).
+    /// Advances the part of a service's update that absent nodes have postponed (feature level 14).
     #[n(290)]
     ServiceLateUpdate {
         #[n(0)]
@@ -662,7 +664,7 @@ pub enum Command {
         #[n(2)]
         step: LateStep,
     },
-    /// Restarts the service's tasks on one node (kind 14).
+    /// Restarts the service's tasks on one node (feature level 14).
     #[n(295)]
     ServiceRestartOn {
         #[n(0)]
@@ -670,7 +672,7 @@ pub enum Command {
         #[n(1)]
         node: NodeId,
     },
-    /// Carries out these commands in order, or none of them if one is refused (kind 10).
+    /// Carries out these commands in order, or none of them if one is refused (feature level 10).
     #[n(250)]
     Batch(#[n(0)] Vec<Command>),
 }
@@ -739,7 +741,7 @@ impl Command {
             | NodePrefer { .. }
             | CaIntroduce(_)
             | Batch(_)
-            | KindsAllow(_) => CommandTopic::Leader,
+            | FeatureLevelRaise(_) => CommandTopic::Leader,
             Join { .. }
             | NodeUpdate { .. }
             | NodeState { .. }
@@ -834,7 +836,7 @@ impl Command {
             | CaIntroduce(_) => false,
             CaAdvance { .. }
             | NodeCertificateStatus { .. }
-            | KindsAllow(_)
+            | FeatureLevelRaise(_)
             | StateCheck
             | ClockSetBack(_)
             | ClientsForget(_) => false,
@@ -855,30 +857,31 @@ impl Command {
         }
     }
 
-    /// Returns the command's kind: the generation of log commands that a build must understand to
-    /// apply it. During an upgrade, this keeps commands that older nodes cannot read out of the
-    /// log.
+    /// Returns the feature level that a build must understand to apply it. During an upgrade, this
+    /// keeps commands that older nodes cannot read out of the log.
     ///
-    /// A command that uses a field from a later release has that release's kind, so arms with a
-    /// guard come before the command's general arm. There is no catch-all arm, so that a new
-    /// command does not compile until it has a kind.
-    pub fn kind(&self) -> u32 {
+    /// A command that uses a field from a later release has that release's feature level, so arms
+    /// with a guard come before the command's general arm. There is no catch-all arm, so that a new
+    /// command does not compile until it has a feature level.
+    pub fn feature_level(&self) -> u32 {
         use self::Command::*;
         match self {
-            Configure(change) => change.kind(),
+            Configure(change) => change.feature_level(),
             NodeSet { .. } => 14,
             NodeBoot { .. } => 13,
             DeviceRelease { .. } | DeviceProgram { .. } => 14,
             NodeShutdown { .. } | ServiceRerun(_) => 12,
             NodeHostname { .. } | NodePaths { .. } | FolderSizes { .. } | PathAbandon { .. } => 11,
             NodeOffer { offer, .. } if offer.mirrors.is_some() => 9,
-            BuildStart(order) => order.options.as_ref().map_or(8, |options| options.kind()),
+            BuildStart(order) => {
+                order.options.as_ref().map_or(8, |options| options.feature_level())
+            }
             NodeArchitecture { .. }
             | NodeOffer { .. }
             | NodeDocker { .. }
             | ImageSet { architectures: Some(_), .. } => 8,
             Launch { parameters, .. } if !parameters.is_empty() => 4,
-            AdminIssue { scope: Some(_), .. } => super::cluster::admin::AdminScope::KIND,
+            AdminIssue { scope: Some(_), .. } => super::cluster::admin::AdminScope::FEATURE_LEVEL,
             TokenCreate { role: Role::Device, .. } => 14,
             Fleet(_) | DeviceReturn { .. } => 14,
             TokenCreate { labels: Some(_), .. }
@@ -898,9 +901,9 @@ impl Command {
             | NodeState { .. }
             | MemberAssign(_) => 1,
             MemberClear(_) | Launch { .. } | InstanceSeen { .. } | Leading(_) => 1,
-            Declare { declaration, .. } => declaration.kind(),
-            ServiceSet { spec, .. } => spec.kind(),
-            Project { change, .. } => change.kind(),
+            Declare { declaration, .. } => declaration.feature_level(),
+            ServiceSet { spec, .. } => spec.feature_level(),
+            Project { change, .. } => change.feature_level(),
             ModulesPut(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) => 2,
             ServiceScale { .. }
             | ServiceRestart(_)
@@ -937,11 +940,11 @@ impl Command {
             | TaskSeen { .. }
             | RolloutEnded { .. } => 2,
             Piece { .. } => 8,
-            Batch(commands) => commands.iter().map(Command::kind).fold(10, u32::max),
+            Batch(commands) => commands.iter().map(Command::feature_level).fold(10, u32::max),
             NodeRoom { .. } | NodePortInUse { .. } => 9,
             NodeMemoryKills { .. } | ServiceStopFirst { .. } => 11,
             ServiceLateUpdate { .. } | ServiceRestartOn { .. } => 14,
-            Volume(change) => change.kind(),
+            Volume(change) => change.feature_level(),
             ImageSet { .. } | ImageRemove(_) | ServiceImage { .. } | ServiceRun(_) => 7,
             Certificate(CertificateChange::Failed { demanded_ms: Some(_), .. }) => 14,
             ServiceDue { .. }
@@ -952,7 +955,7 @@ impl Command {
             NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) | Load(_) => 8,
             NodePrefer { .. } | MinNodes { .. } => 3,
             CaIntroduce(_) | CaAdvance { .. } | NodeCertificateStatus { .. } => 5,
-            KindsAllow(_)
+            FeatureLevelRaise(_)
             | StateCheck
             | ClockSetBack(_)
             | ClientsForget(_)

@@ -34,13 +34,13 @@ pub struct Event {
     pub subject: String,
     #[n(4)]
     pub text: String,
-    /// `None`: an ordinary event, or one from before kind 9.
+    /// `None`: an ordinary event, or one from before feature level 9.
     #[n(5)]
     pub importance: Option<Importance>,
-    /// The name of the certificate whose request caused the event (kind 13).
+    /// The name of the certificate whose request caused the event (feature level 13).
     #[n(6)]
     pub author: Option<String>,
-    /// Set if the event begins an update of a service (kind 14).
+    /// Set if the event begins an update of a service (feature level 14).
     #[n(7)]
     pub begins: Option<UpdateKind>,
 }

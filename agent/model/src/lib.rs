@@ -10,8 +10,8 @@
 //! So a type is defined on the lowest level that needs it. The module of its subject re-exports it:
 //! other crates find `ProjectName` in `projects::project`, although `base` defines it.
 //!
-//! "(kind N)" in a comment marks a field or variant that came with commands of kind N. [`command`]
-//! explains kinds.
+//! "(feature level N)" in a comment marks a field or variant that came with that level. [`command`]
+//! explains feature levels.
 
 #![warn(unreachable_pub)]
 #![no_std]

@@ -188,7 +188,7 @@ pub enum WriteOp {
     /// this request. The leader first sends the keys to all managers.
     CaRotate(Box<NextCaKeys>),
     /// The programs from before the upgrade are no longer needed, so newer commands may enter the
-    /// log. The leader decides which kinds to allow.
+    /// log. The leader decides on the new feature level.
     UpgradeFinish,
     /// Sets a secret. The leader encrypts the value.
     SecretSet { project: ProjectName, name: String, value: SecretValue },
@@ -545,7 +545,7 @@ pub enum QueryResult {
     /// finished.
     Admins(Option<Admins>),
     Secrets(Vec<SecretView>),
-    /// `None`: the upgrade to kind 10 is not finished.
+    /// `None`: the upgrade to feature level 10 is not finished.
     Variables(Option<StoredVariables>),
     History(Vec<VersionView>),
     /// `None`: the project keeps no such version.
@@ -598,7 +598,7 @@ pub struct StatusView {
     pub ending_tasks: Vec<String>,
     /// The longest `stop.timeout` of any task.
     pub stop_timeout_ms: u64,
-    pub kinds_allowed: u32,
+    pub feature_level: u32,
     /// The progress of running backups, restores and moves, each with the volume's full name.
     pub running_backups: Vec<(String, BackupProgress)>,
     /// The first project comes first.
@@ -714,8 +714,8 @@ pub struct MemberView {
     /// The newest state check that this member applied: its log index, and the state's digest
     /// there.
     pub checked: Option<(u64, u64)>,
-    /// See `State::kinds_allowed`.
-    pub kinds_allowed: u32,
+    /// See `State::feature_level`.
+    pub feature_level: u32,
 }
 
 /// Asks the provider driver to launch a machine. For the same operation the request is always the

@@ -29,7 +29,7 @@ pub struct NodeReport {
     pub address: String,
     pub cpus: u32,
     pub memory: u64,
-    pub newest_known_kind: u32,
+    pub feature_level: u32,
     /// The Raft seat that the node has.
     pub member: Option<MemberId>,
     /// Every task on the node, in its current state.

@@ -172,14 +172,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_zone_without_a_yearly_rule_needs_kind_8() {
-        for (zone, kind) in
+    fn only_a_zone_without_a_yearly_rule_needs_level_8() {
+        for (zone, level) in
             [("Europe/Berlin", 7), ("America/Sao_Paulo", 7), ("UTC", 7), ("Asia/Gaza", 8)]
         {
             assert_eq!(
                 read(&json!({ "schedule": { "cron": "@daily", "zone": zone } }))
-                    .map(|spec| spec.kind()),
-                Ok(kind),
+                    .map(|spec| spec.feature_level()),
+                Ok(level),
                 "{zone}"
             );
         }

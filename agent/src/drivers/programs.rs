@@ -66,7 +66,7 @@ struct ProgramStoreState {
     switches_program_after_stop: AtomicBool,
     /// Whether the running program must restart after it has stopped its work.
     reruns_same_program_after_stop: AtomicBool,
-    commands_known: u32,
+    feature_level: u32,
     /// Counts the files written so far, so that each unfinished file has its own name.
     files_written: AtomicU32,
     /// The programs that this manager must store for devices.
@@ -77,28 +77,28 @@ struct ProgramStoreState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProgramInfo {
     pub version: String,
-    pub commands_known: u32,
+    pub feature_level: u32,
 }
 
 impl ProgramInfo {
     /// The output of `discod --check`.
     pub fn text(&self) -> String {
-        format!("{}\ncommands {}\n", self.version, self.commands_known)
+        format!("{}\ncommands {}\n", self.version, self.feature_level)
     }
 
     fn parse(text: &str) -> Option<ProgramInfo> {
         let (version, commands) = text.trim_end().split_once("\ncommands ")?;
-        Some(ProgramInfo { version: version.to_owned(), commands_known: commands.parse().ok()? })
+        Some(ProgramInfo { version: version.to_owned(), feature_level: commands.parse().ok()? })
     }
 }
 
 impl ProgramStore {
-    /// Opens the store of programs, and deletes unfinished files. `commands_known` is the newest
-    /// format version of the Raft log's commands that the running program can read.
+    /// Opens the store of programs, and deletes unfinished files. `feature_level` is that of the
+    /// running program.
     ///
     /// # Errors
     /// The record exists, but it cannot be read.
-    pub fn open(data_dir: &Path, commands_known: u32) -> io::Result<ProgramStore> {
+    pub fn open(data_dir: &Path, feature_level: u32) -> io::Result<ProgramStore> {
         let folder = data_dir.join("programs");
         let record = match plain_file::read(&folder.join("record"), RECORD_BYTES_MAX) {
             Ok(bytes) => match codec::decode(&bytes) {
@@ -133,7 +133,7 @@ impl ProgramStore {
             record_write_lock: Mutex::default(),
             switches_program_after_stop: AtomicBool::new(false),
             reruns_same_program_after_stop: AtomicBool::new(false),
-            commands_known,
+            feature_level,
             files_written: AtomicU32::new(0),
             for_devices: Mutex::default(),
         })))
@@ -295,7 +295,6 @@ impl ProgramStore {
     /// Chooses the binary `digest` for a trial of `within_s` seconds at the next restart. First
     /// saves a copy of the running binary, so that the node can return to it.
     ///
-    /// `log_format_version` is the newest format that the cluster's Raft log may contain.
     /// `is_rollback` says that the user is going back to the binary from before the last upgrade.
     ///
     /// # Errors
@@ -305,7 +304,7 @@ impl ProgramStore {
         &self,
         digest: &Digest,
         within_s: u32,
-        log_format_version: u32,
+        cluster_feature_level: u32,
         is_rollback: bool,
     ) -> io::Result<()> {
         if std::process::id() == 1 {
@@ -326,10 +325,9 @@ impl ProgramStore {
         }
 
         let info = check(&self.path(digest.as_str()))?;
-        // `commands_known` is the newest Raft log format that a binary can read. After a finished
-        // upgrade, the log may use a format that is too new for an older binary.
-        let newest_readable_format = info.commands_known;
-        if newest_readable_format < log_format_version {
+        // After a finished upgrade, the log may have commands that are too new for an older binary.
+        let readable_level = info.feature_level;
+        if readable_level < cluster_feature_level {
             let message = format!(
                 "{} cannot read this cluster's log any more: the upgrade from that version is \
                  finished",
@@ -345,9 +343,8 @@ impl ProgramStore {
             if is_installed {
                 record.installed_is(running_digest.as_str());
             }
-            // Record the trial, together with the newest log format that the running binary can
-            // read.
-            record.try_next(digest.as_str(), within_s, self.0.commands_known, is_rollback);
+            // Record the trial, together with the feature level of the running binary.
+            record.try_next(digest.as_str(), within_s, self.0.feature_level, is_rollback);
         })?;
         // When the daemon has stopped its work, it must start the chosen binary.
         self.0.switches_program_after_stop.store(true, Ordering::Relaxed);
@@ -646,7 +643,7 @@ mod tests {
         store.take(&digest, 64, &pieces).expect("the disk works");
         assert!(store.has(&digest));
         let about = check(&store.path(digest.as_str())).expect("a shell runs it");
-        assert_eq!(about, ProgramInfo { version: "discod 9".into(), commands_known: 9 });
+        assert_eq!(about, ProgramInfo { version: "discod 9".into(), feature_level: 9 });
         assert_eq!(ProgramInfo::parse(&about.text()), Some(about));
         let (other, _) = program("something else");
         let (_, pieces) = program("something els");

@@ -111,7 +111,7 @@ fn request() -> v1::JoinRequest {
         csr: disco_pki::new_csr(&disco_pki::new_key()).expect("a valid key"),
         name: "n".into(),
         address: "127.0.0.1:1".into(),
-        commands_known: 1000,
+        feature_level: 1000,
         ..Default::default()
     }
 }

@@ -192,8 +192,8 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
         "Peer/ImageFile" => peer.image_file(v1::ImageFileRequest::default()).await.map(drop),
         "Peer/CopyImage" => peer.copy_image(v1::CopyImageRequest::default()).await.map(drop),
         "Peer/Program" => {
-            let commands_needed = disco_model::cluster::program::FEATURE_LEVEL_MIN;
-            peer.program(v1::ProgramRequest { commands_needed, ..Default::default() })
+            let cluster_feature_level = disco_model::cluster::program::FEATURE_LEVEL_MIN;
+            peer.program(v1::ProgramRequest { cluster_feature_level, ..Default::default() })
                 .await
                 .map(drop)
         }

@@ -34,7 +34,7 @@ const ORDER: [&str; 13] = [
 ///
 /// Nodes of an earlier release may evaluate the module too. So options that they would refuse are
 /// moved out of `services`, into sections that they ignore: `later`, and `kind_N`, where N is the
-/// generation of cluster commands that introduced the option.
+/// feature level that introduced the option.
 pub fn module(stack: &Stack) -> String {
     let fixed_addresses: Vec<&Value> = (stack.services.iter())
         .filter_map(|(_, options)| options.get("ipv4_addresses")?.as_object())
@@ -43,7 +43,7 @@ pub fn module(stack: &Stack) -> String {
 
     let mut services = Map::new();
     let mut deferred_public = Map::new();
-    let mut sections_by_kind = Map::new();
+    let mut sections_by_level = Map::new();
     let mut auto_restart = Vec::new();
     let mut restrictions = Map::new();
     for (name, mut options) in stack.services.iter().cloned() {
@@ -86,7 +86,7 @@ pub fn module(stack: &Stack) -> String {
                 fields.remove("restrictions");
             }
             if public != complete {
-                sections_by_kind.entry("kind_14").or_insert(json!({}))[&name]["public"] = complete;
+                sections_by_level.entry("kind_14").or_insert(json!({}))[&name]["public"] = complete;
             }
             // Earlier releases refuse `public` without a port, so move it into `later`.
             if lacks_port {
@@ -98,16 +98,16 @@ pub fn module(stack: &Stack) -> String {
 
         // Newer options go into sections like `kind_11`. An earlier release skips those sections,
         // and runs the stack as before.
-        for AddedOption { name: option, kind, .. } in ADDED_OPTIONS {
+        for AddedOption { name: option, feature_level, .. } in ADDED_OPTIONS {
             if let Some(value) = options.remove(*option) {
-                sections_by_kind.entry(format!("kind_{kind}")).or_insert(json!({}))[&name]
-                    [*option] = value;
+                sections_by_level.entry(format!("kind_{feature_level}")).or_insert(json!({}))
+                    [&name][*option] = value;
             }
         }
         if let Some(Value::Object(placement)) = options.get_mut("place")
             && placement.contains_key("node")
         {
-            sections_by_kind.entry("kind_11").or_insert(json!({}))[&name]["place"] =
+            sections_by_level.entry("kind_11").or_insert(json!({}))[&name]["place"] =
                 placement.clone().into();
             placement.remove("node");
         }
@@ -117,7 +117,7 @@ pub fn module(stack: &Stack) -> String {
         if let Some(Value::Array(servers)) = options.get_mut("dns")
             && servers.iter().any(|server| fixed_addresses.contains(&server))
         {
-            sections_by_kind.entry("kind_12").or_insert(json!({}))[&name]["dns"] =
+            sections_by_level.entry("kind_12").or_insert(json!({}))[&name]["dns"] =
                 servers.clone().into();
             servers.retain(|server| !fixed_addresses.contains(&server));
         }
@@ -129,8 +129,8 @@ pub fn module(stack: &Stack) -> String {
     if !deferred_public.is_empty() {
         value["later"] = deferred_public.into();
     }
-    for (kind, options) in sections_by_kind {
-        value[kind] = options;
+    for (section, options) in sections_by_level {
+        value[section] = options;
     }
     if !auto_restart.is_empty() {
         value["auto_restart"] = auto_restart.into();
@@ -151,8 +151,8 @@ pub fn module(stack: &Stack) -> String {
     )
 }
 
-/// Removes the option `prefix`, which came with kind 14, from `public` and its routes. Returns
-/// whether any of them had it.
+/// Removes the option `prefix`, which came with feature level 14, from `public` and its routes.
+/// Returns whether any of them had it.
 pub fn remove_prefixes(public: &mut Value) -> bool {
     let mut had_prefix = public.as_object_mut().and_then(|it| it.remove("prefix")).is_some();
     for route in public.get_mut("routes").and_then(Value::as_array_mut).into_iter().flatten() {

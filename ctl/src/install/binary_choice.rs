@@ -46,11 +46,11 @@ impl BinaryChoice {
 }
 
 /// Parses a line like `0.3.0 (COMMIT, TARGET) commands 13` into the numbers of the version, and the
-/// newest kind of log command. Returns `None` if the binary has not answered.
+/// feature level. Returns `None` if the binary has not answered.
 fn release(line: &str) -> Option<(Vec<u32>, u32)> {
-    let (version, kind) = line.rsplit_once(" commands ")?;
+    let (version, level) = line.rsplit_once(" commands ")?;
     let numbers = version.split(['.', '-', ' ']).map_while(|number| number.parse().ok());
-    Some((numbers.collect(), kind.trim().parse().ok()?))
+    Some((numbers.collect(), level.trim().parse().ok()?))
 }
 
 #[cfg(test)]
@@ -59,17 +59,17 @@ mod tests {
 
     #[test]
     fn a_node_never_gets_an_older_binary_than_it_has() {
-        let [old, new, later_kind, much_later] =
+        let [old, new, later_level, much_later] =
             [("0.3.0", 13), ("0.4.0", 14), ("0.4.0", 15), ("0.10.0", 15)]
-                .map(|(version, kind)| format!("{version} (abc, x86_64-linux) commands {kind} "));
+                .map(|(version, level)| format!("{version} (abc, x86_64-linux) commands {level} "));
         let silent = String::new();
         // The uploaded binary, the installed one, the runner's, and that of an upgrade.
         for (lines, expected) in [
             ([&old, &new, &new, &silent], Keep),
             ([&new, &new, &new, &silent], Keep),
-            ([&new, &later_kind, &new, &silent], Keep),
+            ([&new, &later_level, &new, &silent], Keep),
             ([&new, &old, &old, &much_later], Keep),
-            ([&much_later, &later_kind, &old, &new], Replace),
+            ([&much_later, &later_level, &old, &new], Replace),
             ([&new, &silent, &old, &new], Replace),
             ([&old, &silent, &silent, &silent], Replace),
             ([&old, &silent, &old, &new], TooOld),

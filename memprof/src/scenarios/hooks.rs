@@ -10,11 +10,10 @@ pub(super) const PHASE: &str = "repeated-hooks";
 /// How many functions are called for each change of the key.
 const AT_ONCE: usize = 50;
 /// The number of warm-up calls before the first measurement. After these calls, caches and free
-/// lists are full.
-/// The warm-up takes 260 runs of `disco kv set`. Each run is a separate client, which the cluster's
-/// state remembers. In earlier releases, before log commands of kind 6, 260 clients were enough to
-/// fill the list of remembered clients (limits.rs, CLIENTS_MAX_BEFORE). Now the list holds up to
-/// 2048 clients, so it still grows after the warm-up.
+/// lists are full. The warm-up takes 260 runs of `disco kv set`. Each run is a separate client,
+/// which the cluster's state remembers. In earlier releases, before log commands of feature level
+/// 6, 260 clients were enough to fill the list of remembered clients (limits.rs,
+/// CLIENTS_MAX_BEFORE). Now the list holds up to 2048 clients, so it still grows after the warm-up.
 const WARM_CALLS: usize = 13_000;
 const CALLS_IN_CI: usize = 2_000;
 

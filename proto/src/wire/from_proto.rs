@@ -304,7 +304,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<NodeReport, St
         address: request.address,
         cpus: request.cpus,
         memory: request.memory,
-        newest_known_kind: request.commands_known,
+        feature_level: request.feature_level,
         member: member(request.member),
         tasks: records("tasks", &request.tasks)?,
         round_trip_ms: request.round_trip_ms,

@@ -33,7 +33,7 @@ use disco_model::{
         sleep::ASLEEP,
         task::{NodeOrders, ProcessExit, TaskRecord, TaskState},
     },
-    volumes::local_files::SHARED_FILES_KIND,
+    volumes::local_files::SHARED_FILES_LEVEL,
     volumes::local_part::RestartLimit,
     volumes::{
         copies::{MoveStep, Repository},
@@ -178,7 +178,7 @@ pub fn report(report: &NodeReport) -> v1::ReportRequest {
         address: report.address.clone(),
         cpus: report.cpus,
         memory: report.memory,
-        commands_known: report.newest_known_kind,
+        feature_level: report.feature_level,
         member: report.member.map_or(0, |member| member.0),
         applied: report.applied,
         leads: report.is_leader,
@@ -259,7 +259,7 @@ pub fn status(view: StatusView) -> v1::Status {
 
     // The fields `script_*` describe the first project, from which the cluster was created.
     let first_project = view.projects.first().cloned().unwrap_or_default();
-    let keeps_shared_files = view.kinds_allowed >= SHARED_FILES_KIND;
+    let keeps_shared_files = view.feature_level >= SHARED_FILES_LEVEL;
     let node_info: BTreeMap<_, _> =
         view.nodes.iter().map(|node| (node.id, (node.state, node.address.clone()))).collect();
 
@@ -340,8 +340,7 @@ pub fn status(view: StatusView) -> v1::Status {
         stop_timeout_ms: view.stop_timeout_ms,
         // Tells the client that services have a `condition`. An earlier release leaves this false.
         knows_conditions: true,
-        // The newest version of the Raft log's format that the cluster may use.
-        kinds_allowed: view.kinds_allowed,
+        feature_level: view.feature_level,
         copying: view.running_backups.into_iter().map(copy_progress).collect(),
         script_version: first_project.version,
         script_applied: first_project.applied,
@@ -1116,7 +1115,7 @@ mod tests {
             instance: None,
             joined_ms: 0,
             lost_reason: String::new(),
-            newest_known_kind: 1,
+            feature_level: 1,
             admitted_role: Role::Manager,
             since_ms: 0,
             has_joined_raft: true,

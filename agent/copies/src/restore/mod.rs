@@ -200,7 +200,7 @@ pub enum SnapshotOwner {
     /// The snapshot has the ids that containers see.
     OfContainer(u32),
     /// The snapshot has the user ids of the host, because it was made by restic or by an older
-    /// release (up to log format 9). They differ from the ids that containers see only on a
+    /// release (up to feature level 9). They differ from the ids that containers see only on a
     /// rootless node.
     OfMachine(u32),
 }

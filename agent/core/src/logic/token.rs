@@ -8,8 +8,8 @@
 //!
 //! The SHA-256 of a secret is the seed of an ed25519 key pair. A joining node signs its request
 //! with that key, so it never sends the secret, and the state stores only the public key. Builds
-//! before kind 6 stored the SHA-256 itself. Tokens from those builds yield their key pairs in the
-//! same way, and remain valid.
+//! before feature level 6 stored the SHA-256 itself. Tokens from those builds yield their key pairs
+//! in the same way, and remain valid.
 
 use disco_model::{
     base::ids::{AdminId, ClusterId, OperationId, RequestId},

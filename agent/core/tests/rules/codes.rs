@@ -21,7 +21,7 @@ pub fn refusal(outcome: CommandOutcome) -> (&'static str, String) {
     (code, why)
 }
 
-fn state(kind: u32) -> State {
+fn state(level: u32) -> State {
     let mut state = State::default();
     state.apply(
         1,
@@ -31,18 +31,18 @@ fn state(kind: u32) -> State {
             request: None,
             fence: None,
             stamp_ms: 0,
-            command: Command::KindsAllow(kind),
+            command: Command::FeatureLevelRaise(level),
             author: None,
         },
     );
-    assert_eq!(state.kinds_allowed(), kind);
+    assert_eq!(state.feature_level(), level);
     state
 }
 
 #[test]
 fn a_repeated_request_gets_the_same_reason_once_the_upgrade_is_finished() {
-    for kind in [7, 8] {
-        let mut state = state(kind);
+    for level in [7, 8] {
+        let mut state = state(level);
         let request = Some(RequestId { client: 1, sequence: 1 });
         let revoke = || Proposal {
             term: 1,
@@ -59,14 +59,14 @@ fn a_repeated_request_gets_the_same_reason_once_the_upgrade_is_finished() {
         };
         let reason = Some(Box::new(RefusalReason::NoToken { token: "t".into() }));
         assert_eq!(state.apply(2, 1, revoke()).1, refused(reason.clone()));
-        assert_eq!(state.apply(3, 1, revoke()).1, refused(if kind == 8 { reason } else { None }));
+        assert_eq!(state.apply(3, 1, revoke()).1, refused(if level == 8 { reason } else { None }));
     }
 }
 
 #[test]
-fn from_kind_8_on_members_may_word_events_differently() {
-    let digest = |kind, name: &str, text: &str| {
-        let mut state = state(kind);
+fn from_level_8_on_members_may_word_events_differently() {
+    let digest = |level, name: &str, text: &str| {
+        let mut state = state(level);
         state.events.push_back(Event {
             id: 9,
             at_ms: 0,
@@ -88,7 +88,7 @@ fn from_kind_8_on_members_may_word_events_differently() {
 }
 
 #[test]
-fn a_report_with_a_note_is_of_kind_8() {
+fn a_report_with_a_note_is_of_level_8() {
     let seen = TaskReport { note: Some(TaskNote::Failed), ..TaskReport::pending(TaskNumber(1)) };
-    assert_eq!(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] }.kind(), 8);
+    assert_eq!(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] }.feature_level(), 8);
 }

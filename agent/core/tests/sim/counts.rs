@@ -224,7 +224,7 @@ counts! {
     DrainsEndedEarly "drains that ended with the confirmation of all nodes",
     ProgramsReplaced "programs replaced by a newer build",
     ProgramsReturned "new programs that ended before they were confirmed",
-    CeilingsRaised "upgrades finished",
+    LevelsRaised "upgrades finished",
     PlayedTwice "histories run twice",
 }
 

@@ -121,7 +121,7 @@ mutants! {
     // A machine that is missing from the provider's list for a while counts as ended.
     UnlistedIsEnded "unlisted-is-ended" |o| { group(o); o.forget_every_ms = 2_000 },
     // A newer program writes commands to the log that older programs in the cluster cannot read.
-    CeilingIgnored "ceiling-ignored" |o| { group(o); (o.older_build, o.upgrade_every_ms) = (true, 2_000) },
+    LevelIgnored "level-ignored" |o| { group(o); (o.older_build, o.upgrade_every_ms) = (true, 2_000) },
     // The runtime reports an image as fetched as soon as the download begins.
     ImageTooEarly "image-too-early" |o| containers(o),
     // Like `ImageTooEarly`, but for the image of a service's next version, which is fetched while

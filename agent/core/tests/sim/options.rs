@@ -172,7 +172,7 @@ pub struct Options {
     pub sleep: bool,
     pub task_trouble: u64,
     pub whim_every_ms: u64,
-    /// Whether machines begin with a program that lacks the newest kind of command, and are then
+    /// Whether machines begin with a program that lacks the newest feature level, and are then
     /// upgraded one after the other.
     pub older_build: bool,
     /// Whether the cluster posts notices about its problems. `notices_fail`: the probability that

@@ -471,7 +471,7 @@ impl World {
             memory: machine.claimed_memory(),
             labels: machine.labels(),
             instance: machine.claimed_instance(),
-            newest_known_kind: machine.kinds_known,
+            feature_level: machine.feature_level,
         }
     }
 }

@@ -185,8 +185,8 @@ pub const GENERATED_SECRET_BYTES_MAX: usize = 256;
 /// Maximum number of clients whose last answers are remembered. A further client gets Busy until
 /// another client's answers are old enough to be forgotten.
 pub const CLIENTS_MAX: usize = 2048;
-/// The value of `CLIENTS_MAX` before kind 6, when a new client replaced the client that had been
-/// silent the longest.
+/// The value of `CLIENTS_MAX` before feature level 6, when a new client replaced the client that
+/// had been silent the longest.
 pub const CLIENTS_MAX_BEFORE: usize = 256;
 pub const ANSWERS_PER_CLIENT_MAX: usize = 8;
 /// The state remembers an answer for at least this long. A client stops retrying its request before
@@ -512,7 +512,7 @@ pub const DEVICE_BACKUPS_SAFE_MS: u64 = 7 * DAY_MS;
 pub const COPY_PAUSE_MS_MAX: u64 = 300_000;
 pub(crate) const COPY_EVERY_MS_MIN: u64 = 60_000;
 /// Backups come more often than this only while their pauses are short. It is also the shortest
-/// `backup.every` of kind 7.
+/// `backup.every` of feature level 7.
 pub const COPY_OFTEN_MS: u64 = 900_000;
 /// The default and minimum values for `rate` in cluster.js, which limits the bytes that a backup
 /// transfers per second.

@@ -3,7 +3,7 @@
 //! A service's spec never stores a secret's value, but a *reference*: the name of a secret, or a
 //! template like the one above. In a stored template, each name stands between two NUL characters,
 //! which occur nowhere else. A node fills in the values before it starts the service's task.
-//! Templates need version 11 of the Raft log's format.
+//! Templates need feature level 11.
 
 use super::secret::SecretValue;
 use alloc::{format, string::String};

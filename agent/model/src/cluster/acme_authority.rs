@@ -15,7 +15,8 @@ pub struct CertificateAuthority {
     /// server has a certificate that browsers trust.
     #[n(1)]
     pub root: Option<String>,
-    /// The contact address of the cluster's account. Some authorities require one (kind 14).
+    /// The contact address of the cluster's account. Some authorities require one (feature level
+    /// 14).
     #[n(2)]
     pub email: Option<String>,
 }

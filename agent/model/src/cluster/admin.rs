@@ -52,9 +52,9 @@ pub struct AdminRecord {
     /// The CA that signed the newest certificate (`token::ca_mark`).
     #[n(6)]
     pub ca: u64,
-    /// What the newest certificate allows (kind 8). `None`: an earlier release has issued the
-    /// certificate. That release did not record a scope, and each of its certificates can gain full
-    /// control.
+    /// What the newest certificate allows (feature level 8). `None`: an earlier release has issued
+    /// the certificate. That release did not record a scope, and each of its certificates can gain
+    /// full control.
     #[n(7)]
     pub scope: Option<AdminScope>,
 }
@@ -80,8 +80,8 @@ pub enum AdminScope {
 }
 
 impl AdminScope {
-    /// The kind of command from which on certificates have a scope, and modules have permissions.
-    pub const KIND: u32 = 8;
+    /// The feature level from which on certificates have a scope, and modules have permissions.
+    pub const FEATURE_LEVEL: u32 = 8;
 }
 
 /// A public key: raw ed25519, 32 bytes.

@@ -67,7 +67,7 @@ pub enum NodeCondition {
         other: String,
     },
     /// The machine's Docker still runs this stack, although the stack was moved to Disco. See
-    /// `MovedStack` (kind 11).
+    /// `MovedStack` (feature level 11).
     #[n(21)]
     DockerRunsStack(#[n(0)] String),
     /// The node needs this other node, and cannot connect to it.

@@ -10,7 +10,7 @@ use minicbor::{Decode, Encode};
 /// A program for each architecture.
 pub type Programs = BTreeMap<String, String>;
 
-/// What `disco upgrade` has recorded for the devices (kind 14).
+/// What `disco upgrade` has recorded for the devices (feature level 14).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DeviceRelease {
     /// Changes with each `disco upgrade`. A program that has failed on a device is tried again only
@@ -40,7 +40,7 @@ impl DeviceRelease {
     }
 }
 
-/// The program that a device has last reported (kind 14).
+/// The program that a device has last reported (feature level 14).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DeviceProgram {
     #[n(0)]

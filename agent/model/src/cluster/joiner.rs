@@ -25,5 +25,5 @@ pub struct JoiningNode {
     #[n(7)]
     pub instance: Option<String>,
     #[n(8)]
-    pub newest_known_kind: u32,
+    pub feature_level: u32,
 }

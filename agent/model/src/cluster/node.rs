@@ -55,9 +55,9 @@ pub struct NodeRecord {
     /// Why the node is lost, as text for the user.
     #[n(11)]
     pub lost_reason: String,
-    /// The newest kind of command that the node's build understands.
+    /// The newest feature level that the node's build understands.
     #[n(12)]
-    pub newest_known_kind: u32,
+    pub feature_level: u32,
     /// The role that the node was admitted with.
     #[n(13)]
     pub admitted_role: Role,
@@ -83,34 +83,34 @@ pub struct NodeRecord {
     #[cbor(default)]
     pub certificate_status: CertificateStatus,
     /// The labels that the node's token allows, as in `TokenLabels`. `None` allows any labels.
-    /// Recorded only once command kind 7 is allowed.
+    /// Recorded only once command feature level 7 is allowed.
     #[n(20)]
     pub label_limits: Option<BTreeMap<String, Option<String>>>,
-    /// Set if the node watches a Docker (kind 8).
+    /// Set if the node watches a Docker (feature level 8).
     #[n(24)]
     pub docker: Option<Box<DockerObservation>>,
-    /// The node's processor architecture, as Rust names it (kind 8).
+    /// The node's processor architecture, as Rust names it (feature level 8).
     #[n(21)]
     pub architecture: Option<String>,
-    /// How much of its machine the node gives to the cluster (kind 8).
+    /// How much of its machine the node gives to the cluster (feature level 8).
     #[n(23)]
     pub offer: Option<Box<ShareOffer>>,
-    /// `MemoryKill::at_ms` of the node's newest kill that has an event (kind 11).
+    /// `MemoryKill::at_ms` of the node's newest kill that has an event (feature level 11).
     #[n(25)]
     pub last_memory_kill: Option<u64>,
-    /// What the cluster knows of the node's machine (kind 11).
+    /// What the cluster knows of the node's machine (feature level 11).
     #[n(27)]
     pub host: Option<Box<HostRecord>>,
-    /// Set from a planned stop of the node's daemon until the daemon runs again (kind 12).
+    /// Set from a planned stop of the node's daemon until the daemon runs again (feature level 12).
     #[n(30)]
     pub shutdown: Option<PlannedShutdown>,
-    /// The last `MachineBoot::id` that the node has reported (kind 13).
+    /// The last `MachineBoot::id` that the node has reported (feature level 13).
     #[n(31)]
     pub machine_boot: Option<u64>,
-    /// The id of the token with which a device has joined (kind 14).
+    /// The id of the token with which a device has joined (feature level 14).
     #[n(50)]
     pub token: Option<String>,
-    /// The program that a device runs (kind 14).
+    /// The program that a device runs (feature level 14).
     #[n(51)]
     pub program: Option<Box<super::device_release::DeviceProgram>>,
 }
@@ -226,8 +226,8 @@ pub const UNREACHABLE: &str = "unreachable";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Role {
-    /// A node that is often off and may be stolen, so it is trusted with its own work only. It keeps
-    /// this role for good (kind 14).
+    /// A node that is often off and may be stolen, so it is trusted with its own work only. It
+    /// keeps this role for good (feature level 14).
     #[n(2)]
     Device,
     #[n(0)]

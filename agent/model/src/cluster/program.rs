@@ -42,9 +42,9 @@ pub struct UpgradeTrial {
     pub within_s: u32,
     #[n(2)]
     pub begun: bool,
-    /// The newest kind of command that the previous program understands.
+    /// The newest feature level that the previous program understands.
     #[n(3)]
-    pub before_knows: u32,
+    pub previous_level: u32,
     /// True if the program on trial is the one from before the last upgrade, because the
     /// administrator asked to return to it.
     #[n(4)]
@@ -117,16 +117,15 @@ impl InstalledPrograms {
     /// Makes the next start run `program` on trial: the node goes back to the current program
     /// unless the new one is confirmed within `within_s` seconds.
     ///
-    /// `before_knows` is the newest generation of log commands that the current program
-    /// understands. `returns` is true if this is a rollback to the program from before the last
-    /// upgrade.
-    pub fn try_next(&mut self, program: &str, within_s: u32, before_knows: u32, returns: bool) {
+    /// `previous_level` is the feature level of the current program. `returns` is true if this is a
+    /// rollback to the program from before the last upgrade.
+    pub fn try_next(&mut self, program: &str, within_s: u32, previous_level: u32, returns: bool) {
         self.failed_trial = None;
         self.trial = Some(UpgradeTrial {
             program: program.to_string(),
             within_s,
             begun: false,
-            before_knows,
+            previous_level,
             returns,
         });
     }

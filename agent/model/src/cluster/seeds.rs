@@ -7,7 +7,7 @@ use minicbor::{Decode, Encode};
 
 const URL_BYTES_MAX: usize = 512;
 
-/// The cluster option `seeds` (kind 8).
+/// The cluster option `seeds` (feature level 8).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Seeds {
     /// The seed, in the form that `parse` returns. In a change of the settings, an empty text

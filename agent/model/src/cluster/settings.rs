@@ -1,6 +1,5 @@
 //! The options of `new Cluster({...})` in the user's script, which are part of the replicated
-//! state. The format of the replicated log has numbered versions, called kinds. "(kind N)" marks a
-//! field that was added in version N.
+//! state.
 
 use super::{acme_authority::CertificateAuthority, seeds::Seeds};
 use crate::{
@@ -24,7 +23,7 @@ pub struct Settings {
     /// Maximum number of instances. This caps the cost.
     #[n(2)]
     pub max_nodes: u32,
-    /// Autoscaling: the number of nodes follows the load (kind 8).
+    /// Autoscaling: the number of nodes follows the load (feature level 8).
     #[n(14)]
     pub nodes: Option<NodeRange>,
     #[n(3)]
@@ -34,29 +33,30 @@ pub struct Settings {
     pub replace_after_ms: Option<u64>,
     #[n(5)]
     pub below_min: BelowMin,
-    /// The URL to which the cluster posts problems (kind 7).
+    /// The URL to which the cluster posts problems (feature level 7).
     #[n(6)]
     pub notify: Option<String>,
-    /// The URL that the cluster calls while it has no problem (kind 10).
+    /// The URL that the cluster calls while it has no problem (feature level 10).
     #[n(16)]
     pub heartbeat: Option<String>,
-    /// Where the cluster orders certificates for public names (kind 7). `None`: it uses Let's
-    /// Encrypt, provided that the cluster's nodes can be reached from outside.
+    /// Where the cluster orders certificates for public names (feature level 7). `None`: it uses
+    /// Let's Encrypt, provided that the cluster's nodes can be reached from outside.
     #[n(7)]
     pub certificates: Option<CertificateAuthority>,
-    /// Who sets the DNS records of public names (kind 7). `None`: the user sets them by hand.
+    /// Who sets the DNS records of public names (feature level 7). `None`: the user sets them by
+    /// hand.
     #[n(8)]
     pub dns: Option<DnsProvider>,
-    /// The first address of the /16 for containers (kind 8). `None`: the cluster chooses.
+    /// The first address of the /16 for containers (feature level 8). `None`: the cluster chooses.
     #[n(9)]
     pub network_range: Option<Ipv4Address>,
-    /// See `IngressTable::trusted_proxies` (kind 8).
+    /// See `IngressTable::trusted_proxies` (feature level 8).
     #[n(10)]
     pub trusted_proxies: Option<Vec<AddressRange>>,
-    /// Where nodes and `disco` find the managers (kind 8).
+    /// Where nodes and `disco` find the managers (feature level 8).
     #[n(11)]
     pub seeds: Option<Seeds>,
-    /// How long a device may be absent before that is a problem (kind 14). `None`: a week.
+    /// How long a device may be absent before that is a problem (feature level 14). `None`: a week.
     #[n(17)]
     pub device_absence_ms: Option<u64>,
 }
@@ -125,7 +125,7 @@ pub enum DnsProvider {
     /// The cluster, by calling the DNS functions defined in cluster.js.
     #[n(2)]
     Script,
-    /// The cluster, by calling the DNS functions of the provider's script (kind 8).
+    /// The cluster, by calling the DNS functions of the provider's script (feature level 8).
     #[n(3)]
     Provider,
 }
@@ -160,30 +160,30 @@ pub struct SettingsChange {
     pub replace_after_ms: Option<u64>,
     #[n(5)]
     pub below_min: Option<BelowMin>,
-    /// The complete set of parameters for future launches of machines (kind 4). `None`: the
-    /// parameters stay as they are.
+    /// The complete set of parameters for future launches of machines (feature level 4). `None`:
+    /// the parameters stay as they are.
     #[n(6)]
     pub launch: Option<BTreeMap<String, String>>,
-    /// An empty string turns off the posting of problems (kind 7).
+    /// An empty string turns off the posting of problems (feature level 7).
     #[n(7)]
     pub notify: Option<String>,
-    /// An empty string turns the heartbeat off (kind 10).
+    /// An empty string turns the heartbeat off (feature level 10).
     #[n(16)]
     pub heartbeat: Option<String>,
-    /// See `Settings::certificates` (kind 7).
+    /// See `Settings::certificates` (feature level 7).
     #[n(8)]
     pub certificates: Option<CertificateAuthority>,
-    /// See `Settings::dns` (kind 7).
+    /// See `Settings::dns` (feature level 7).
     #[n(9)]
     pub dns: Option<DnsProvider>,
-    /// See `Settings::network_range` (kind 8).
+    /// See `Settings::network_range` (feature level 8).
     #[n(10)]
     pub network_range: Option<Ipv4Address>,
     #[n(11)]
     pub trusted_proxies: Option<TrustedProxies>,
     #[n(12)]
     pub seeds: Option<Seeds>,
-    /// See `Settings::device_absence_ms` (kind 14).
+    /// See `Settings::device_absence_ms` (feature level 14).
     #[n(17)]
     pub device_absence_ms: Option<u64>,
     /// The options that were deleted from cluster.js, and return to their stored values. The state
@@ -192,8 +192,8 @@ pub struct SettingsChange {
     pub deleted: BTreeSet<String>,
 }
 
-/// Where the cluster's options have got their values (kind 14). The sets have the options' names,
-/// as in cluster.js.
+/// Where the cluster's options have got their values (feature level 14). The sets have the options'
+/// names, as in cluster.js.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct OptionOrigins {
     /// The values that apply unless cluster.js declares others: those of client.js, or the defaults.
@@ -202,7 +202,7 @@ pub struct OptionOrigins {
     /// The options whose values come from cluster.js.
     #[n(1)]
     pub declared: BTreeSet<String>,
-    /// The options that were set before kind 14, by client.js or by an earlier cluster.js.
+    /// The options that were set before feature level 14, by client.js or by an earlier cluster.js.
     #[n(2)]
     pub inherited: BTreeSet<String>,
 }
@@ -262,17 +262,17 @@ fn names(options: &[(&str, bool)]) -> BTreeSet<String> {
     names
 }
 
-/// A new value of `Settings::trusted_proxies` (kind 8).
+/// A new value of `Settings::trusted_proxies` (feature level 8).
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TrustedProxies(#[n(0)] pub Option<Vec<AddressRange>>);
 
 impl SettingsChange {
-    /// Returns the oldest version of the log's format that can express this change. A node that
-    /// knows only an older version would silently ignore some of the settings.
+    /// Returns the lowest feature level that can express this change. A node with a lower level
+    /// would silently ignore some of the settings.
     ///
     /// Each arm gives the version in which its settings were introduced. The highest comes first,
     /// so that it wins if a change has several settings.
-    pub fn kind(&self) -> u32 {
+    pub fn feature_level(&self) -> u32 {
         match self {
             SettingsChange {
                 certificates: Some(CertificateAuthority { email: Some(_), .. }),

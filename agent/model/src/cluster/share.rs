@@ -28,7 +28,7 @@ pub struct ShareOffer {
     pub allocatable: ResourceShare,
     #[n(2)]
     pub problem: ShareProblem,
-    /// Whether the node can mirror volumes (kind 9). `None`: not known.
+    /// Whether the node can mirror volumes (feature level 9). `None`: not known.
     #[n(3)]
     pub mirrors: Option<MirrorSupport>,
 }

@@ -16,8 +16,8 @@ pub struct TokenRecord {
     /// Short public name, shown by `token ls`.
     #[n(0)]
     pub id: String,
-    /// SHA-256 of the secret. It is stored only while builds older than kind 6 must be able to read
-    /// the state, and is empty afterwards.
+    /// SHA-256 of the secret. It is stored only while builds older than feature level 6 must be
+    /// able to read the state, and is empty afterwards.
     #[cbor(n(1), with = "minicbor::bytes")]
     pub hash: Vec<u8>,
     #[n(2)]
@@ -31,11 +31,11 @@ pub struct TokenRecord {
     /// `None`: a node that joins with this token may give itself any label.
     #[n(6)]
     pub labels: Option<TokenLabels>,
-    /// The token's public key. Kind 6 added this field.
+    /// The token's public key. Feature level 6 added this field.
     #[n(7)]
     pub key: Option<TokenKey>,
     /// Set for a device token that was created for one use, which lets its device take the name of
-    /// an absent one (kind 14).
+    /// an absent one (feature level 14).
     #[n(8)]
     pub is_for_one: Option<bool>,
 }

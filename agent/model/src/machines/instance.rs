@@ -39,7 +39,7 @@ pub struct InstanceRecord {
     #[n(10)]
     #[cbor(default)]
     pub parameters: BTreeMap<String, String>,
-    /// `None` as long as the cluster needs no disks (kind 7).
+    /// `None` as long as the cluster needs no disks (feature level 7).
     #[n(11)]
     pub site: Option<DiskSite>,
 }
@@ -181,7 +181,7 @@ pub mod parameter {
     /// `true`: a spot machine. It is cheaper because it uses spare capacity, but the provider may
     /// take it back at any time.
     pub const SPOT: &str = "spot";
-    /// The user's script, which the machine runs before its node is installed (kind 8).
+    /// The user's script, which the machine runs before its node is installed (feature level 8).
     pub const SETUP: &str = "setup";
     /// The provider's identifier for the cluster's public address.
     pub const ADDRESS: &str = "address";

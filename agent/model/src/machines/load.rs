@@ -1,5 +1,5 @@
-//! Autoscaling of tasks and nodes (kind 8): what users declare, what nodes measure, and what the
-//! leader decides.
+//! Autoscaling of tasks and nodes (feature level 8): what users declare, what nodes measure, and
+//! what the leader decides.
 //!
 //! The CPU time of a task that is still starting does not count. A stopped service keeps its
 //! replica count, and causes no machine to be launched.

@@ -101,8 +101,8 @@ pub struct CertificateOrder {
     /// have issued the certificate.
     #[n(4)]
     pub is_finalized: bool,
-    /// `Some(true)`: an apply has come since the order began, so its failure causes no wait (kind
-    /// 14). The authority may have looked before the user's repair.
+    /// `Some(true)`: an apply has come since the order began, so its failure causes no wait
+    /// (feature level 14). The authority may have looked before the user's repair.
     #[n(5)]
     pub is_retry_requested: Option<bool>,
 }
@@ -122,11 +122,12 @@ pub struct CertificateProblem {
     /// `State::secret_version_id`).
     #[n(3)]
     pub source: Option<String>,
-    /// The earliest time to which an apply can bring the next order forward (kind 14). The further
-    /// it lies in the past, the more orders may fail in a row.
+    /// The earliest time to which an apply can bring the next order forward (feature level 14). The
+    /// further it lies in the past, the more orders may fail in a row.
     #[n(4)]
     pub earliest_ms: Option<u64>,
-    /// `Some(true)`: an apply has asked for another order since the last failure (kind 14).
+    /// `Some(true)`: an apply has asked for another order since the last failure (feature level
+    /// 14).
     #[n(5)]
     pub is_retry_requested: Option<bool>,
 }
@@ -233,7 +234,8 @@ pub enum CertificateChange {
         /// continues, or none has begun.
         #[n(2)]
         wait_ms: Option<u64>,
-        /// The part of the wait that the authority has demanded, which no apply ends (kind 14).
+        /// The part of the wait that the authority has demanded, which no apply ends (feature level
+        /// 14).
         #[n(3)]
         demanded_ms: Option<u64>,
     },

@@ -55,8 +55,8 @@ pub struct LinkTable {
     /// node neither runs a task with an address nor passes visitors to such a task.
     #[n(8)]
     pub network: Option<NetworkTable>,
-    /// Like `published`, for the ports that a `discod links` of kind 7 would open in the wrong way:
-    /// UDP, or at one address only.
+    /// Like `published`, for the ports that a `discod links` of feature level 7 would open in the
+    /// wrong way: UDP, or at one address only.
     #[n(9)]
     #[cbor(default)]
     pub published_extra: Vec<PublishedPort>,

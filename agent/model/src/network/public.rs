@@ -35,7 +35,7 @@ pub struct PublicSpec {
     /// matching private key. If this is set, the cluster orders no certificate.
     #[n(3)]
     pub certificate: Option<String>,
-    /// Each of `names` is in one route (kind 8). The routes have their own `password` and
+    /// Each of `names` is in one route (feature level 8). The routes have their own `password` and
     /// `timeout_ms`.
     #[n(4)]
     pub routes: Option<Vec<PublicRoute>>,

@@ -40,22 +40,22 @@ pub struct RouteOptions {
     /// The HTML that visitors get while no task answers.
     #[n(9)]
     pub down_page: Option<String>,
-    /// A request with a larger body gets status 413 (kind 9).
+    /// A request with a larger body gets status 413 (feature level 9).
     #[n(10)]
     pub upload_bytes_max: Option<u64>,
-    /// `Some(true)` if the route's requests do not count towards the problem `requests_fail` (kind
-    /// 13).
+    /// `Some(true)` if the route's requests do not count towards the problem `requests_fail`
+    /// (feature level 13).
     #[n(11)]
     pub ignores_errors: Option<bool>,
     /// `Some(true)`: the route gets every path that begins with its own, so `/admin` also gets
-    /// `/admin.php` (kind 14).
+    /// `/admin.php` (feature level 14).
     #[n(12)]
     pub is_prefix: Option<bool>,
 }
 
 impl RouteOptions {
     /// Returns the values of headers, and the path of `auth`, that are templates with secrets
-    /// ([`secret_text`], kind 14).
+    /// ([`secret_text`], feature level 14).
     pub(crate) fn templates(&self) -> impl Iterator<Item = &String> {
         let headers = self.request_headers.iter().chain(&self.response_headers);
         let texts = headers.map(|(_, value)| value).chain(self.auth.iter().map(|auth| &auth.path));

@@ -133,7 +133,7 @@ pub enum NetworkLimit {
     PortClosed(#[n(0)] String),
     #[n(7)]
     PortInUse(#[n(0)] super::published_port::PortInUse),
-    /// Unlike `Visitors`, this never enters the log, so it needs no new kind of command.
+    /// Unlike `Visitors`, this never enters the log, so it needs no new feature level.
     #[n(8)]
     FailingSite(#[n(0)] super::visitor_load::FailingSite),
     /// The output of this service does not reach its `logs.to`.

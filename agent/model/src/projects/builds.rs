@@ -50,15 +50,15 @@ pub struct BuildOptions {
     #[n(4)]
     pub cache_bytes: u64,
     /// Whether a build runs in a user namespace, so that its root is an ordinary user of the node
-    /// (kind 11). `None`: it does where the kernel allows it, unless the cluster is older than this
-    /// option.
+    /// (feature level 11). `None`: it does where the kernel allows it, unless the cluster is older
+    /// than this option.
     #[n(5)]
     pub user_namespace: Option<bool>,
 }
 
 impl BuildOptions {
-    /// Returns the oldest kind of command that can carry these options.
-    pub fn kind(&self) -> u32 {
+    /// Returns the lowest feature level that can carry these options.
+    pub fn feature_level(&self) -> u32 {
         if self.user_namespace.is_some() { 11 } else { 8 }
     }
 }

@@ -179,7 +179,7 @@ pub struct RunRequest {
     /// The task opens the public ports of the service.
     #[n(3)]
     pub has_ports: bool,
-    /// `Some(true)`: the task runs its command without a client (kind 10).
+    /// `Some(true)`: the task runs its command without a client (feature level 10).
     #[n(4)]
     pub is_detached: Option<bool>,
 }
@@ -255,18 +255,18 @@ impl ProjectChange {
         }
     }
 
-    /// Returns the oldest version of the log's format (called a kind) that can express this change.
-    /// A node must support that version to apply it.
+    /// Returns the lowest feature level that can express this change. A node must support that
+    /// level to apply it.
     ///
     /// The `match` is a table of the version in which each variant was added. If a change uses an
     /// optional field that was added later, that field's version counts. Nothing is older than
     /// version 6, which introduced projects.
-    pub(crate) fn kind(&self) -> u32 {
+    pub(crate) fn feature_level(&self) -> u32 {
         use self::ProjectChange::*;
         match self {
             // These depend on the options that the services use.
-            Declare { declaration, .. } => declaration.kind().max(6),
-            ServiceSet { spec, .. } => spec.kind().max(6),
+            Declare { declaration, .. } => declaration.feature_level().max(6),
+            ServiceSet { spec, .. } => spec.feature_level().max(6),
             // The key-value store, the modules, the project's removal, and the script's outcome: an
             // error, or the completion of its `leader()` hook (`ScriptLed`).
             KvSet { .. }
@@ -299,7 +299,7 @@ impl ProjectChange {
             Apply(_) | ReturnTo(_) | LimitedReturn { .. } => 8,
             ServicesAccept(_) | ImagesPulled(_) | StopTimeout { .. } => 10,
             Run(run) if run.is_detached.is_some() => 10,
-            Run(run) => run.spec.kind().max(9),
+            Run(run) => run.spec.feature_level().max(9),
             SecretsGenerated(_) => 9,
             CertificatesRetry | SecretsSetWithoutMigrations(_) => 14,
             PortsRetry | SecretsSet(_) | SecretsRollback(_) | ServicesRecreate(_) => 9,

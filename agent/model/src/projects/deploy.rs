@@ -87,10 +87,11 @@ pub enum DeployReport {
         #[n(1)]
         fault: Option<DeployFailure>,
     },
-    /// All branches that match `previews.branches`, with their commits (kind 9).
+    /// All branches that match `previews.branches`, with their commits (feature level 9).
     #[n(4)]
     Branches(#[n(0)] BTreeMap<String, String>),
-    /// Like `Branches`, with [`BranchRecord::committed_ms`] of some of the branches (kind 10).
+    /// Like `Branches`, with [`BranchRecord::committed_ms`] of some of the branches (feature level
+    /// 10).
     #[n(5)]
     DatedBranches(#[n(0)] BTreeMap<String, String>, #[n(1)] BTreeMap<String, u64>),
 }

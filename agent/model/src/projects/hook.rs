@@ -1,5 +1,5 @@
 //! The progress of a script's hooks, which is stored so that a new leader can continue from there
-//! (kind 11).
+//! (feature level 11).
 
 use alloc::{collections::BTreeMap, string::String};
 use minicbor::{Decode, Encode};

@@ -56,8 +56,8 @@ pub struct VersionScope {
     /// A tag that a service of the project runs is not looked up again.
     pub keeps_images: bool,
     /// The version comes from `disco restart`: a container keeps its own files if only the content
-    /// of its uploads changes (kind 12), or of its `files` and secrets (kind 13). See also
-    /// `LocationInVolume::is_from_restart`.
+    /// of its uploads changes (feature level 12), or of its `files` and secrets (feature level 13).
+    /// See also `LocationInVolume::is_from_restart`.
     pub keeps_containers: bool,
     /// The pull policies by the name of an image, or for all images under [`ALL_IMAGES`].
     pub pull_policies: BTreeMap<String, PullPolicy>,
@@ -306,7 +306,7 @@ mod tests {
     use crate::projects::script::ModuleSet;
 
     #[test]
-    fn a_scope_is_read_as_it_was_written_but_only_from_kind_9_on() {
+    fn a_scope_is_read_as_it_was_written_but_only_from_level_9_on() {
         let one = |name: &str| BTreeSet::from([name.to_owned()]);
         let descriptions = [("web".to_owned(), r#"{"name": "a b"}"#.to_owned())].into();
         let only = one("web");
@@ -342,6 +342,6 @@ mod tests {
             ..ModuleSet::default()
         };
         assert_eq!(set.scope(), VersionScope::default());
-        assert_eq!(ModuleSet { kind: Some(9), ..set }.scope(), scope);
+        assert_eq!(ModuleSet { feature_level: Some(9), ..set }.scope(), scope);
     }
 }

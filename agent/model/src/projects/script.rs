@@ -33,7 +33,7 @@ use alloc::{
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// A stored version of a project (see `version`). Before kind 8 it has only the modules.
+/// A stored version of a project (see `version`). Before feature level 8 it has only the modules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ModuleSet {
     /// Log index of the command that contained these modules.
@@ -68,10 +68,10 @@ pub struct ModuleSet {
     /// The newest commit from which `cluster.deploy` has made this version.
     #[n(9)]
     pub commit: Option<String>,
-    /// The newest kind of command that was allowed when the version was applied, from kind 9 on.
-    /// The version's script keeps the rules of that time.
+    /// The cluster's feature level when the version was applied, from feature level 9 on. The
+    /// version's script keeps the rules of that time.
     #[n(10)]
-    pub kind: Option<u32>,
+    pub feature_level: Option<u32>,
     /// The name of the certificate that has applied the version, or the author of its commit.
     #[n(11)]
     pub author: Option<String>,
@@ -88,42 +88,43 @@ pub struct ModuleSet {
     /// Set when the version first takes effect, if its `VersionScope` leaves services as they are.
     #[n(15)]
     pub untouched: Option<Box<UntouchedServices>>,
-    /// The Compose files from which the modules were made, in a form that only `disco` reads (kind
-    /// 9). They are encrypted, because a default or a label in them may be the value of a secret.
+    /// The Compose files from which the modules were made, in a form that only `disco` reads
+    /// (feature level 9). They are encrypted, because a default or a label in them may be the value
+    /// of a secret.
     #[n(16)]
     pub sources: Option<minicbor::bytes::ByteVec>,
-    /// What the version's script has declared (kind 11). `None`: the next run of the script
-    /// decides.
+    /// What the version's script has declared (feature level 11). `None`: the next run of the
+    /// script decides.
     #[n(17)]
     pub evaluation: Option<Box<SealedEvaluation>>,
-    /// What the version did when it first took effect (kind 10).
+    /// What the version did when it first took effect (feature level 10).
     #[n(20)]
     pub effect: Option<Box<VersionEffect>>,
     /// Which variables the version's Compose files have read, in a form that only `disco` reads
-    /// (kind 10). It has no values.
+    /// (feature level 10). It has no values.
     #[n(25)]
     pub variables: Option<String>,
     /// What the services had claimed when they were removed, or when another version was applied
-    /// (kind 10).
+    /// (feature level 10).
     #[n(30)]
     pub claims: Option<BTreeSet<Claim>>,
     /// See `Declaration::plan`.
     #[n(31)]
     pub plan: Option<String>,
-    /// For each service whose update has failed, a task whose log may say why, like `web.7` (kind
-    /// 14).
+    /// For each service whose update has failed, a task whose log may say why, like `web.7`
+    /// (feature level 14).
     #[n(32)]
     pub failed_tasks: Option<BTreeMap<String, String>>,
-    /// The newest rollbacks to this version, oldest first (kind 14).
+    /// The newest rollbacks to this version, oldest first (feature level 14).
     #[n(33)]
     pub rollbacks: Option<Vec<Rollback>>,
 }
 
 impl ModuleSet {
-    /// Returns the version's scope. A version from before kind 9 has the default scope.
+    /// Returns the version's scope. A version from before feature level 9 has the default scope.
     pub fn scope(&self) -> VersionScope {
         match self.files.get(scope::MODULE) {
-            Some(text) if self.kind.is_some() => VersionScope::parse(text),
+            Some(text) if self.feature_level.is_some() => VersionScope::parse(text),
             _ => VersionScope::default(),
         }
     }
@@ -174,27 +175,30 @@ pub struct ScriptRecord {
     #[n(8)]
     pub backups: Option<Box<BackupOptions>>,
     /// The paths beside cluster.js that have volumes. `None`: the modules were last applied with a
-    /// release before kind 8. They then keep declaring what they declared there, so that an upgrade
-    /// changes no service.
+    /// release before feature level 8. They then keep declaring what they declared there, so that
+    /// an upgrade changes no service.
     #[n(9)]
     pub local_volumes: Option<LocalVolumes>,
-    /// Set if a rollback has chosen `version` (kind 8).
+    /// Set if a rollback has chosen `version` (feature level 8).
     #[n(10)]
     pub is_rollback: Option<bool>,
-    /// The volumes of each stack that has secrets (kind 8). A stack's secrets are kept as long as
-    /// one of its volumes has data.
+    /// The volumes of each stack that has secrets (feature level 8). A stack's secrets are kept as
+    /// long as one of its volumes has data.
     #[n(11)]
     pub stack_volumes: Option<BTreeMap<String, BTreeSet<String>>>,
-    /// The `ModuleSet::number` of the version whose declaration the services follow (kind 8).
+    /// The `ModuleSet::number` of the version whose declaration the services follow (feature level
+    /// 8).
     #[n(12)]
     pub deployed_number: Option<u32>,
-    /// The permissions of the deploy certificate whose rollback has chosen `version` (kind 8).
+    /// The permissions of the deploy certificate whose rollback has chosen `version` (feature level
+    /// 8).
     #[n(13)]
     pub rollback_permissions: Option<Permissions>,
     /// See [`Declaration::builds`].
     #[n(15)]
     pub builds: Option<Box<BuildOptions>>,
-    /// Set if the cluster itself has chosen `version`, because another version has failed (kind 9).
+    /// Set if the cluster itself has chosen `version`, because another version has failed (feature
+    /// level 9).
     #[n(16)]
     pub failed: Option<Box<FailedVersion>>,
     /// See [`Declaration::generated_secrets`].
@@ -202,32 +206,33 @@ pub struct ScriptRecord {
     pub generated_secrets: Option<GeneratedSecrets>,
     /// The services that the rollback to `version` concerns. Once an automatic rollback has taken
     /// effect, only the services that it has skipped remain, for a user to roll back. `None`: all
-    /// services (kind 10).
+    /// services (feature level 10).
     #[n(20)]
     pub rollback_scope: Option<PriorServices>,
-    /// Set once this project's backups go to the cluster's bucket or folder by default (kind 10).
+    /// Set once this project's backups go to the cluster's bucket or folder by default (feature
+    /// level 10).
     #[n(21)]
     pub uses_default_storage: Option<bool>,
     /// Whether an administrator, rather than a deploy certificate, has chosen the bucket or folder
-    /// in `backups`. `None`: before kind 10.
+    /// in `backups`. `None`: before feature level 10.
     #[n(22)]
     pub is_storage_from_admin: Option<bool>,
     /// The digests of image tags that cannot be read from any service's spec: after `disco pull`,
-    /// or after the services with these tags were removed. Oldest first (kind 10).
+    /// or after the services with these tags were removed. Oldest first (feature level 10).
     #[n(24)]
     pub remembered_tags: Option<Vec<(String, Digest)>>,
-    /// The progress of the script's hooks (kind 11).
+    /// The progress of the script's hooks (feature level 11).
     #[n(18)]
     pub hooks: Option<HookRecords>,
     /// A version that is not declared yet, and the name of the certificate that has asked for it
-    /// (kind 13). The events of its declaration get that name.
+    /// (feature level 13). The events of its declaration get that name.
     #[n(25)]
     pub requested_by: Option<(u64, String)>,
-    /// The mounts of the services that `disco down` has removed, by their full names (kind 14). A
-    /// plan compares with these, as if the services were still deployed.
+    /// The mounts of the services that `disco down` has removed, by their full names (feature level
+    /// 14). A plan compares with these, as if the services were still deployed.
     #[n(30)]
     pub mounts_before_down: Option<BTreeMap<String, Vec<Mount>>>,
-    /// Set in the first project, from its first declaration of kind 14 on.
+    /// Set in the first project, from its first declaration of feature level 14 on.
     #[n(31)]
     pub option_origins: Option<Box<OptionOrigins>>,
 }
@@ -332,9 +337,9 @@ impl ScriptRecord {
     }
 }
 
-/// Returns the version of the Raft log's format (its "kind") that is needed to store `options`.
-/// Each branch names the features that one format version added, from the newest to the oldest.
-fn kind_of_backup_options(options: &BackupOptions) -> u32 {
+/// Returns the feature level that is needed to store `options`. Each branch names the features that
+/// one level added, from the newest to the oldest.
+fn level_of_backup_options(options: &BackupOptions) -> u32 {
     let opts_out_of_failover = options.without_failover.is_some();
     let has_mirrors = options.volumes.values().any(|volume| volume.mirrors.is_some());
     if options.volumes.values().any(|volume| volume.secrets().next().is_some()) {
@@ -350,7 +355,7 @@ fn kind_of_backup_options(options: &BackupOptions) -> u32 {
     } else if has_mirrors || options.folder.is_some() {
         // Volumes that are mirrored to a second node, or backups into a local folder.
         9
-    } else if options.has_volumes_of_kind_8() || options.cluster_bucket().is_some() {
+    } else if options.has_volumes_of_level_8() || options.cluster_bucket().is_some() {
         // Backups of bind mounts, frequent backups, or backups into the cluster's own S3 bucket.
         8
     } else {
@@ -374,57 +379,56 @@ pub struct Declaration {
     /// this.
     #[n(3)]
     pub backups: Option<Box<BackupOptions>>,
-    /// `cluster.builds()`, in the first project (kind 8).
+    /// `cluster.builds()`, in the first project (feature level 8).
     #[n(5)]
     pub builds: Option<Box<BuildOptions>>,
     /// The names in `services` that do not come from the script, but stay as they are
-    /// (`VersionScope`, kind 9).
+    /// (`VersionScope`, feature level 9).
     #[n(6)]
     pub untouched: Option<BTreeSet<String>>,
-    /// `secret(NAME, { generate })` (kind 9).
+    /// `secret(NAME, { generate })` (feature level 9).
     #[n(7)]
     pub generated_secrets: Option<GeneratedSecrets>,
-    /// The run that this declaration comes from, if the version has no evaluation from a plan (kind
-    /// 11).
+    /// The run that this declaration comes from, if the version has no evaluation from a plan
+    /// (feature level 11).
     #[n(8)]
     pub evaluation: Option<Box<SealedEvaluation>>,
-    /// What a new version changes, in the lines of `disco plan` (kind 14). The leader adds it,
-    /// because two releases may word it differently.
+    /// What a new version changes, in the lines of `disco plan` (feature level 14). The leader adds
+    /// it, because two releases may word it differently.
     #[n(9)]
     pub plan: Option<String>,
 }
 
 impl Declaration {
-    /// Returns the version of the Raft log's format (its "kind") that is needed to store this
-    /// declaration, which is the version that added its newest option. A manager that knows only
-    /// an older format would silently ignore that option.
-    pub fn kind(&self) -> u32 {
-        // Format 2 introduced scripts, so it is the minimum. The cluster-wide settings that formats
-        // 7 and later have added raise it. Older settings do not count.
-        let settings_kind = self.settings.kind();
-        let mut kind = if settings_kind >= 7 { settings_kind } else { 2 };
+    /// Returns the feature level that is needed to store this declaration, which is the level that
+    /// added its newest option. A manager with a lower level would silently ignore that option.
+    pub fn feature_level(&self) -> u32 {
+        // Level 2 introduced scripts, so it is the minimum. The cluster-wide settings that levels 7
+        // and later have added raise it. Older settings do not count.
+        let settings_level = self.settings.feature_level();
+        let mut level = if settings_level >= 7 { settings_level } else { 2 };
 
         for spec in self.services.values() {
-            kind = kind.max(spec.kind());
+            level = level.max(spec.feature_level());
         }
         if let Some(backups) = &self.backups {
-            kind = kind.max(kind_of_backup_options(backups));
+            level = level.max(level_of_backup_options(backups));
         }
         if let Some(builds) = &self.builds {
-            kind = kind.max(builds.kind());
+            level = level.max(builds.feature_level());
         }
-        // Format 9 added deploys that leave some services as they are, and generated secrets.
+        // Level 9 added deploys that leave some services as they are, and generated secrets.
         if self.untouched.is_some() || self.generated_secrets.is_some() {
-            kind = kind.max(9);
+            level = level.max(9);
         }
-        // Format 11 added storing the result of the script's run.
+        // Level 11 added storing the result of the script's run.
         if self.evaluation.is_some() {
-            kind = kind.max(11);
+            level = level.max(11);
         }
         if self.plan.is_some() {
-            kind = kind.max(14);
+            level = level.max(14);
         }
-        kind
+        level
     }
 
     pub fn generates(&self, secret: &str) -> bool {
@@ -590,9 +594,9 @@ pub struct ScriptCall {
     pub name: String,
     /// A user waits for the result, and gets `ScriptReport::output`.
     pub is_awaited: bool,
-    /// The modules were applied before kind 11, when an invalid value in a declaration was silently
-    /// converted, such as a secret to the text `[object Object]`. They keep that behaviour, so that
-    /// they still declare the same.
+    /// The modules were applied before feature level 11, when an invalid value in a declaration was
+    /// silently converted, such as a secret to the text `[object Object]`. They keep that
+    /// behaviour, so that they still declare the same.
     pub converts_values: bool,
     pub images: KnownImages,
     /// For `Configure`: the evaluation that the call must report as declared, whatever the script

@@ -76,7 +76,7 @@ pub struct StoredVariables {
     /// `None` from releases up to 5608299a.
     #[n(4)]
     pub comparison: Option<Comparison>,
-    /// `Some(true)`: hooks, health checks, headers and labels can have secrets (kind 14).
+    /// `Some(true)`: hooks, health checks, headers and labels can have secrets (feature level 14).
     #[n(5)]
     pub has_secrets_in_all_fields: Option<bool>,
 }

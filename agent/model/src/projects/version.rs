@@ -20,11 +20,11 @@ pub struct StackSecret<Value> {
     pub stack: String,
     #[n(1)]
     pub value: Value,
-    /// Where the Compose file's variables are in the value (kind 10).
+    /// Where the Compose file's variables are in the value (feature level 10).
     #[n(2)]
     pub composition: Option<Composition>,
-    /// Set by the leader if a deployed service has the value as plain text, as releases before kind
-    /// 14 stored it in hooks and health checks. It is the fingerprint of that text.
+    /// Set by the leader if a deployed service has the value as plain text, as releases before
+    /// feature level 14 stored it in hooks and health checks. It is the fingerprint of that text.
     #[n(3)]
     pub plain_text: Option<u64>,
 }
@@ -66,22 +66,22 @@ pub struct ProjectVersion {
     pub permissions: Option<Permissions>,
     #[n(4)]
     pub commit: Option<String>,
-    /// Kind 9.
+    /// Feature level 9.
     #[n(5)]
     pub author: Option<String>,
-    /// Kind 9.
+    /// Feature level 9.
     #[n(6)]
     pub subject: Option<String>,
-    /// Kind 9.
+    /// Feature level 9.
     #[n(7)]
     pub sources: Option<ByteVec>,
-    /// Kind 10.
+    /// Feature level 10.
     #[n(8)]
     pub variables: Option<String>,
-    /// See `ApplyPlan::base` (kind 11).
+    /// See `ApplyPlan::base` (feature level 11).
     #[n(9)]
     pub base: Option<u64>,
-    /// Kind 11.
+    /// Feature level 11.
     #[n(10)]
     pub evaluation: Option<Box<SealedEvaluation>>,
 }

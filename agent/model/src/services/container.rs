@@ -161,31 +161,31 @@ pub fn cdi_hint(device: &str) -> &'static str {
 pub struct AddedOption {
     /// The option's name in cluster.js.
     pub name: &'static str,
-    /// The kind of command that introduced the option.
-    pub kind: u32,
+    /// The feature level that introduced the option.
+    pub feature_level: u32,
     is_set: fn(&ContainerSpec) -> bool,
     clear: fn(&mut ContainerSpec),
 }
 
 /// A row of [`ADDED_OPTIONS`] for the field of `ContainerOptions` that has the option's name.
 macro_rules! added_field {
-    ($field:ident, $kind:literal) => {
+    ($field:ident, $level:literal) => {
         AddedOption {
             name: stringify!($field),
-            kind: $kind,
+            feature_level: $level,
             is_set: |container| container.extra_options.iter().any(|it| it.$field.is_some()),
             clear: |container| container.extra_options.iter_mut().for_each(|it| it.$field = None),
         }
     };
 }
 
-/// The release that introduced each [`AddedOption`]. The kind of a spec, the module of a Compose
-/// file and the evaluation of older versions all follow from this table.
+/// The release that introduced each [`AddedOption`]. The feature level of a spec, the module of a
+/// Compose file and the evaluation of older versions all follow from this table.
 pub const ADDED_OPTIONS: &[AddedOption] = &[
     added_field!(unset_env, 10),
     AddedOption {
         name: "shared_tmpfs",
-        kind: 10,
+        feature_level: 10,
         is_set: |container| container.mounts.iter().any(|mount| mount.tmpfs.is_some()),
         clear: |container| container.mounts.retain(|mount| mount.tmpfs.is_none()),
     },
@@ -224,8 +224,8 @@ impl ContainerSpec {
         }
     }
 
-    /// Whether the container needs a runner newer than kind 7. A runner of kind 7 skips the fields
-    /// that it does not know, and would build a different container.
+    /// Whether the container needs a runner newer than feature level 7. A runner of feature level 7
+    /// skips the fields that it does not know, and would build a different container.
     pub fn needs_newer_runner(&self) -> bool {
         self.extra_options.is_some()
             || self.has_nfs()
@@ -236,21 +236,22 @@ impl ContainerSpec {
 
     /// Whether a mount has `subpath` or `tmpfs`. An earlier runner would mount the volume's whole
     /// folder instead.
-    pub(crate) fn has_mounts_of_kind_10(&self) -> bool {
+    pub(crate) fn has_mounts_of_level_10(&self) -> bool {
         self.mounts.iter().any(|mount| mount.subpath.is_some() || mount.tmpfs.is_some())
     }
 
-    /// The newest kind among the [`ADDED_OPTIONS`] that are set, or 0.
-    pub(super) fn kind_of_added_options(&self) -> u32 {
+    /// The newest feature level among the [`ADDED_OPTIONS`] that are set, or 0.
+    pub(super) fn level_of_added_options(&self) -> u32 {
         let set = ADDED_OPTIONS.iter().filter(|option| (option.is_set)(self));
-        set.map(|option| option.kind).max().unwrap_or(0)
+        set.map(|option| option.feature_level).max().unwrap_or(0)
     }
 
-    /// If the service is from a Compose file, clears the `ADDED_OPTIONS` that came after `kind`. A
-    /// release of that kind accepted these fields of a Compose file, but ignored them.
-    pub fn clear_options_added_after(&mut self, kind: u32) {
+    /// If the service is from a Compose file, clears the `ADDED_OPTIONS` that came after the
+    /// feature level `level`. A release with that level accepted these fields of a Compose file,
+    /// but ignored them.
+    pub fn clear_options_added_after(&mut self, level: u32) {
         if self.is_from_compose() {
-            for option in ADDED_OPTIONS.iter().filter(|option| option.kind > kind) {
+            for option in ADDED_OPTIONS.iter().filter(|option| option.feature_level > level) {
                 (option.clear)(self);
             }
         }
@@ -260,9 +261,9 @@ impl ContainerSpec {
         self.mounts.iter().any(|mount| matches!(mount.source, MountSource::Nfs(_)))
     }
 
-    /// Returns whether the container uses a field that came with the eighth generation (kind) of
-    /// log commands, and that older builds would ignore.
-    pub(super) fn has_fields_of_kind_8(&self) -> bool {
+    /// Returns whether the container uses a field that came with feature level 8, and that older
+    /// builds would ignore.
+    pub(super) fn has_fields_of_level_8(&self) -> bool {
         let has_fingerprint = |mount: &Mount| matches!(&mount.source, MountSource::Local(files) if files.fingerprint.is_some());
         let is_set = self.image_volumes.is_some()
             || self.volumes_from.is_some()
@@ -478,11 +479,11 @@ pub struct Mount {
     /// What a new volume begins with. `None`: the files that the image has at this path.
     #[n(3)]
     pub initial_content: Option<MountContent>,
-    /// Mount only this folder or file of the volume (kind 10).
+    /// Mount only this folder or file of the volume (feature level 10).
     #[n(4)]
     pub subpath: Option<String>,
     /// The volume's files are in a tmpfs with these options. The volume's folder stays empty; it
-    /// only keeps the volume's services on one node (kind 10).
+    /// only keeps the volume's services on one node (feature level 10).
     #[n(5)]
     pub tmpfs: Option<String>,
 }
@@ -584,7 +585,7 @@ pub struct LocalFiles {
     /// declared with an earlier release, and only a new volume gets the content of `packed`.
     #[n(4)]
     pub location_in_volume: Option<Box<LocationInVolume>>,
-    /// Like `LocationInVolume::overwrite`, for a file without a volume (kind 14).
+    /// Like `LocationInVolume::overwrite`, for a file without a volume (feature level 14).
     #[n(5)]
     pub overwrite: Option<OverwriteConsent>,
 }

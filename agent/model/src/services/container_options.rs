@@ -80,43 +80,46 @@ pub struct ContainerOptions {
     pub network: Option<NetworkOptions>,
     #[n(16)]
     pub keys: Option<KeyAccess>,
-    /// The options of each bind mount that has options, by its path in the container (kind 9).
+    /// The options of each bind mount that has options, by its path in the container (feature level
+    /// 9).
     #[n(17)]
     pub binds: Option<BTreeMap<String, Vec<BindOption>>>,
-    /// Maps a device's path on the node to its path in the container, if the two differ (kind 9).
+    /// Maps a device's path on the node to its path in the container, if the two differ (feature
+    /// level 9).
     #[n(18)]
     pub device_paths: Option<BTreeMap<String, String>>,
-    /// Commands that run in the container after each start, before the task counts as running (kind
-    /// 9).
+    /// Commands that run in the container after each start, before the task counts as running
+    /// (feature level 9).
     #[n(19)]
     pub post_start: Option<Vec<LifecycleHook>>,
     /// `Some(true)`: a mount of Docker's socket gets Disco's socket instead, even on a node with
-    /// Docker (kind 9).
+    /// Docker (feature level 9).
     #[n(20)]
     pub docker_api: Option<bool>,
     /// `Some(true)`: on a person's own machine, containers also reach the ports that are open at a
-    /// loopback address (kind 9).
+    /// loopback address (feature level 9).
     #[n(21)]
     pub hairpin: Option<bool>,
-    /// The image's variables that the container does not get (kind 10).
+    /// The image's variables that the container does not get (feature level 10).
     #[n(22)]
     pub unset_env: Option<Vec<String>>,
     /// `Some(true)`: an instance of the same service outside of the cluster may write to the bind
-    /// mounts too (kind 10).
+    /// mounts too (feature level 10).
     #[n(40)]
     pub other_writers: Option<bool>,
-    /// `None`: a task with `memory` gets no swap, and other tasks get any amount (kind 11).
+    /// `None`: a task with `memory` gets no swap, and other tasks get any amount (feature level
+    /// 11).
     #[n(41)]
     pub swap: Option<SwapLimit>,
-    /// From -1000 to 1000, as in proc_pid_oom_score_adj(5) (kind 11).
+    /// From -1000 to 1000, as in proc_pid_oom_score_adj(5) (feature level 11).
     #[n(42)]
     pub oom_score_adj: Option<i16>,
     /// The fixed address at which the members of a network reach this service, by the network's
-    /// name in `ServiceSpec::networks` (kind 12).
+    /// name in `ServiceSpec::networks` (feature level 12).
     #[n(43)]
     pub ipv4_addresses: Option<BTreeMap<String, Ipv4Address>>,
     /// `Some(true)`: the container can connect to IPv6 addresses, also on a node that itself uses
-    /// IPv4 (kind 14).
+    /// IPv4 (feature level 14).
     #[n(44)]
     pub ipv6: Option<bool>,
 }
@@ -220,7 +223,7 @@ impl ContainerOptions {
             .is_some_and(|options| options.contains(&option))
     }
 
-    pub(super) fn is_of_kind_9(&self) -> bool {
+    pub(super) fn is_of_level_9(&self) -> bool {
         self.binds.is_some()
             || self.device_paths.is_some()
             || self.post_start.is_some()

@@ -41,23 +41,24 @@ pub struct DeploySource {
     /// cluster.js.
     #[n(8)]
     pub compose: String,
-    /// A pattern for tags. The highest tag that matches is deployed instead of a branch (kind 9).
+    /// A pattern for tags. The highest tag that matches is deployed instead of a branch (feature
+    /// level 9).
     #[n(9)]
     pub tag: Option<String>,
-    /// The public name of a repository without cluster.js (kind 9).
+    /// The public name of a repository without cluster.js (feature level 9).
     #[n(10)]
     pub public: Option<String>,
-    /// The option `previews` (kind 9).
+    /// The option `previews` (feature level 9).
     #[n(11)]
     pub previews: Option<Box<PreviewOptions>>,
-    /// Set if the project is a preview. No script can declare this (kind 9).
+    /// Set if the project is a preview. No script can declare this (feature level 9).
     #[n(12)]
     pub preview: Option<Box<PreviewSite>>,
     /// The names of the variables in `env` that a Dockerfile's `ARG` may get. Only secrets must be
-    /// listed, because the task's order adds all variables with plain values (kind 10).
+    /// listed, because the task's order adds all variables with plain values (feature level 10).
     #[n(30)]
     pub build_args: Option<Vec<String>>,
-    /// See `VersionScope::shared` (kind 10).
+    /// See `VersionScope::shared` (feature level 10).
     #[n(31)]
     pub share: Option<Vec<String>>,
 }
@@ -109,17 +110,17 @@ pub struct BranchRecord {
     /// When a poll first saw that commit.
     #[n(1)]
     pub changed_ms: u64,
-    /// The commit's own time. It ranks the branches that one poll has found (kind 10).
+    /// The commit's own time. It ranks the branches that one poll has found (feature level 10).
     #[n(2)]
     pub committed_ms: Option<u64>,
 }
 
 impl DeploySource {
-    pub(crate) fn is_of_kind_9(&self) -> bool {
+    pub(crate) fn is_of_level_9(&self) -> bool {
         self.tag.is_some() || self.public.is_some() || self.previews.is_some()
     }
 
-    pub(crate) fn is_of_kind_10(&self) -> bool {
+    pub(crate) fn is_of_level_10(&self) -> bool {
         self.build_args.is_some() || self.share.is_some()
     }
 
@@ -211,7 +212,7 @@ pub struct DeployRecord {
     /// Somebody has applied a version since the last attempt began.
     #[n(10)]
     pub has_manual_apply: bool,
-    /// The branches that the last successful poll has found, by name (kind 9).
+    /// The branches that the last successful poll has found, by name (feature level 9).
     #[n(11)]
     pub branches: Option<BTreeMap<String, BranchRecord>>,
 }

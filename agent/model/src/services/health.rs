@@ -43,7 +43,7 @@ pub struct HealthSpec {
     /// The task is also unhealthy if it does not pass a check within this time after starting.
     #[n(4)]
     pub grace_ms: Option<u64>,
-    /// The headers of an HTTP check, with names in lower case (kind 9).
+    /// The headers of an HTTP check, with names in lower case (feature level 9).
     #[n(5)]
     pub headers: Option<BTreeMap<String, String>>,
 }
@@ -270,10 +270,10 @@ pub enum WaitCondition {
     /// All replicas have exited with code 0.
     #[n(2)]
     Done,
-    /// Like `Healthy`, or a replica has failed (kind 9).
+    /// Like `Healthy`, or a replica has failed (feature level 9).
     #[n(3)]
     HealthyOrFailed,
-    /// Like `Done`, or a replica has failed (kind 9).
+    /// Like `Done`, or a replica has failed (feature level 9).
     #[n(4)]
     DoneOrFailed,
 }

@@ -27,7 +27,7 @@ pub struct PushedImage {
     #[n(2)]
     pub pushed_ms: u64,
     /// The processor architectures of this image, and of each earlier image with this name that is
-    /// still needed (kind 8).
+    /// still needed (feature level 8).
     #[n(3)]
     pub architectures: Option<BTreeMap<Digest, Architectures>>,
 }

@@ -58,7 +58,7 @@ pub struct LogDrain {
     /// node's machine trusts.
     #[n(4)]
     pub root: Option<String>,
-    /// `Some(true)`: also send a line for each request of a visitor (kind 9).
+    /// `Some(true)`: also send a line for each request of a visitor (feature level 9).
     #[n(5)]
     pub requests: Option<bool>,
 }

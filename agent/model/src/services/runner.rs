@@ -328,14 +328,14 @@ pub enum Request {
         #[n(2)]
         order: crate::volumes::mirror::MirrorOrder,
     },
-    /// Measure the memory of the tasks (kind 11). A `MemoryReport` follows.
+    /// Measure the memory of the tasks (feature level 11). A `MemoryReport` follows.
     #[n(19)]
     Memory,
-    /// List the files at this path (kind 11). The answer has their sums and their size, or is
-    /// `None` if the files cannot be listed.
+    /// List the files at this path (feature level 11). The answer has their sums and their size, or
+    /// is `None` if the files cannot be listed.
     #[n(20)]
     FolderSums(#[n(0)] String),
-    /// Delete parts of the build cache (kind 12). A `CacheCleanupResult` follows.
+    /// Delete parts of the build cache (feature level 12). A `CacheCleanupResult` follows.
     #[n(25)]
     CleanBuildCache {
         #[n(0)]
@@ -713,10 +713,10 @@ pub enum Reply {
         #[n(1)]
         #[cbor(default)]
         keeps_files: bool,
-        /// The runner's `KINDS_KNOWN`; 0 before kind 10.
+        /// The runner's `FEATURE_LEVEL_MAX`; 0 before feature level 10.
         #[n(2)]
         #[cbor(default)]
-        kinds_known: u32,
+        feature_level: u32,
     },
     #[n(2)]
     Task {

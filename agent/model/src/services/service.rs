@@ -87,11 +87,11 @@ pub struct ServiceSpec {
     /// Where the nodes send the output of the service's tasks.
     #[n(41)]
     pub logs: Option<Box<LogDrain>>,
-    /// `logs.size`: the most that a node keeps of each task's output (kind 9).
+    /// `logs.size`: the most that a node keeps of each task's output (feature level 9).
     #[n(43)]
     pub log_bytes_max: Option<u64>,
     /// `Some(true)` for `logs.addresses: false`: the nodes store the requests without the visitors'
-    /// addresses (kind 14).
+    /// addresses (feature level 14).
     #[n(45)]
     pub omits_addresses: Option<bool>,
     #[n(2)]
@@ -100,7 +100,7 @@ pub struct ServiceSpec {
     #[n(3)]
     pub stop_signal: u32,
     /// `Some(true)`: SIGTERM is declared, so it overrides the stop signal of the image, as any
-    /// other `stop_signal` does (kind 10).
+    /// other `stop_signal` does (feature level 10).
     #[n(50)]
     pub declares_sigterm: Option<bool>,
     /// If the process has not exited this long after the signal, it is killed.
@@ -198,10 +198,10 @@ pub struct ServiceSpec {
     /// Set if `cluster.deploy` has declared the service.
     #[n(35)]
     pub deploy: Option<Box<DeploySource>>,
-    /// `Some(true)`: volunteers' nodes may get the service's secrets and volumes (kind 9).
+    /// `Some(true)`: volunteers' nodes may get the service's secrets and volumes (feature level 9).
     #[n(42)]
     pub on_volunteers: Option<bool>,
-    /// Further options of `place` (kind 11).
+    /// Further options of `place` (feature level 11).
     #[n(44)]
     pub placement: Option<Box<Placement>>,
 }
@@ -272,21 +272,21 @@ impl ServiceSpec {
         self.public.iter().flat_map(|public| public.auths()).map(|auth| auth.service.as_str())
     }
 
-    /// The kind of a log command that contains this spec: the newest kind that introduced a field
-    /// that is set here.
-    pub fn kind(&self) -> u32 {
-        let added = self.container.as_deref().map_or(0, ContainerSpec::kind_of_added_options);
-        added.max(self.kind_of_other_fields())
+    /// The feature level of a log command that contains this spec: the highest level that
+    /// introduced a field that is set here.
+    pub fn feature_level(&self) -> u32 {
+        let added = self.container.as_deref().map_or(0, ContainerSpec::level_of_added_options);
+        added.max(self.level_of_other_fields())
     }
 
-    /// Returns the kind (the generation of log commands) that a build must understand to run this
-    /// spec correctly: that of the newest feature which the spec uses, or 2 for a plain process.
-    /// The options in the table `ADDED_OPTIONS` are left to the caller.
-    fn kind_of_other_fields(&self) -> u32 {
+    /// Returns the feature level that a build must understand to run this spec correctly: that of
+    /// the newest feature which the spec uses, or 2 for a plain process. The options in the table
+    /// `ADDED_OPTIONS` are left to the caller.
+    fn level_of_other_fields(&self) -> u32 {
         const STOP_SIGNALS_OF_KIND_12: [u32; 8] = [1, 2, 3, 9, 10, 12, 15, 28];
         let routes = || self.public.iter().flat_map(|public| public.routes.iter().flatten());
 
-        // Test the newest kind first, because the first match decides.
+        // Test the newest feature level first, because the first match decides.
         if self.update.only.is_some() {
             return 14;
         }
@@ -329,9 +329,9 @@ impl ServiceSpec {
             return 11;
         }
 
-        if self.container.as_ref().is_some_and(|container| container.has_mounts_of_kind_10())
+        if self.container.as_ref().is_some_and(|container| container.has_mounts_of_level_10())
             || self.declares_sigterm.is_some()
-            || self.deploy.as_ref().is_some_and(|source| source.is_of_kind_10())
+            || self.deploy.as_ref().is_some_and(|source| source.is_of_level_10())
             || self.container_options().is_some_and(|options| options.other_writers.is_some())
             || self
                 .ports
@@ -343,8 +343,8 @@ impl ServiceSpec {
         }
 
         if self.on_volunteers.is_some()
-            || self.deploy.as_ref().is_some_and(|source| source.is_of_kind_9())
-            || self.container_options().is_some_and(ContainerOptions::is_of_kind_9)
+            || self.deploy.as_ref().is_some_and(|source| source.is_of_level_9())
+            || self.container_options().is_some_and(ContainerOptions::is_of_level_9)
             || self.after.iter().flatten().any(|(_, condition)| condition.accepts_failure())
             || self
                 .container
@@ -367,7 +367,7 @@ impl ServiceSpec {
             || self
                 .container
                 .as_ref()
-                .is_some_and(|container_spec| container_spec.has_fields_of_kind_8())
+                .is_some_and(|container_spec| container_spec.has_fields_of_level_8())
         {
             return 8;
         }
@@ -375,7 +375,7 @@ impl ServiceSpec {
             || self.logs.is_some()
             || self.spread_zones.is_some()
             || self.docker.is_some()
-            || self.schedule.as_deref().is_some_and(Schedule::is_of_kind_8)
+            || self.schedule.as_deref().is_some_and(Schedule::is_of_level_8)
         {
             return 8;
         }
@@ -385,7 +385,7 @@ impl ServiceSpec {
             return 8;
         }
 
-        let needs_kind_7 = self.container.is_some()
+        let needs_level_7 = self.container.is_some()
             || self.env_secrets.is_some()
             || self.health.is_some()
             || self.after.is_some()
@@ -394,12 +394,12 @@ impl ServiceSpec {
             || self.command_secrets.is_some()
             || self.schedule.is_some()
             || self.public.is_some();
-        if needs_kind_7 { 7 } else { 2 }
+        if needs_level_7 { 7 } else { 2 }
     }
 
-    /// Returns whether the service uses options that came after kind 7, the seventh generation of
-    /// log commands. The node's runner, which starts tasks, may be older than its daemon. A runner
-    /// of kind 7 would ignore these options, and start the task differently.
+    /// Returns whether the service uses options that came after feature level 7. The node's runner,
+    /// which starts tasks, may be older than its daemon. A runner of feature level 7 would ignore
+    /// these options, and start the task differently.
     pub fn needs_newer_runner(&self) -> bool {
         self.networks.is_some()
             || self.migration_command.is_some()

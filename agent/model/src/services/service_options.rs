@@ -12,7 +12,7 @@ pub enum Replicas {
     Count(#[n(0)] u32),
     #[n(1)]
     EveryNode,
-    /// Autoscaling: the number follows the load (kind 8).
+    /// Autoscaling: the number follows the load (feature level 8).
     #[n(230)]
     Range(#[n(0)] ReplicaRange),
 }
@@ -41,12 +41,12 @@ pub struct PortSpec {
     pub public: Option<u16>,
     #[n(2)]
     pub udp: bool,
-    /// The only IP address at which `public` is open. From kind 10 on, `0.0.0.0` means all IPv4
-    /// addresses, and `::` all addresses of both families, even on a node whose own address is a
-    /// loopback address.
+    /// The only IP address at which `public` is open. From feature level 10 on, `0.0.0.0` means all
+    /// IPv4 addresses, and `::` all addresses of both families, even on a node whose own address is
+    /// a loopback address.
     #[n(3)]
     pub at: Option<String>,
-    /// Further limits who reaches the port (kind 9).
+    /// Further limits who reaches the port (feature level 9).
     #[n(4)]
     pub scope: Option<PortScope>,
 }
@@ -120,8 +120,9 @@ pub struct RestartSpec {
     /// `None`: no limit.
     #[n(2)]
     pub max: Option<u32>,
-    /// `Some(true)`: the policy is written as `auto` (kind 14). That is `OnFailure`, except that a
-    /// job which fails by itself stays exited (`logic/state/services/auto_restart.rs`).
+    /// `Some(true)`: the policy is written as `auto` (feature level 14). That is `OnFailure`,
+    /// except that a job which fails by itself stays exited
+    /// (`logic/state/services/auto_restart.rs`).
     #[n(3)]
     pub is_auto: Option<bool>,
 }
@@ -190,21 +191,21 @@ pub struct UpdateSpec {
     #[n(3)]
     pub deadline_ms: u64,
     /// `Some(true)`: the user has written `order: "start-first"` for a stateful service, so two
-    /// tasks may write to its data (kind 9). `start_first` cannot express that, because it is true
-    /// by default.
+    /// tasks may write to its data (feature level 9). `start_first` cannot express that, because it
+    /// is true by default.
     #[n(4)]
     pub shares_data: Option<bool>,
-    /// `rollback`, if the user has written it (kind 9).
+    /// `rollback`, if the user has written it (feature level 9).
     #[n(5)]
     pub written_rollback: Option<bool>,
-    /// Like `shares_data`, for a stateless service (kind 11).
+    /// Like `shares_data`, for a stateless service (feature level 11).
     #[n(6)]
     pub written_start_first: Option<bool>,
     /// `Some(true)`: the service has a migration, and the user has written a `deadline` that equals
-    /// the default (kind 14).
+    /// the default (feature level 14).
     #[n(7)]
     pub written_default_deadline: Option<bool>,
-    /// A label like `ring=test`. Only the devices that have it get this version (kind 14).
+    /// A label like `ring=test`. Only the devices that have it get this version (feature level 14).
     #[n(8)]
     pub only: Option<String>,
 }
@@ -253,7 +254,7 @@ pub struct Reservation {
     pub cpus_milli: Option<u32>,
 }
 
-/// The options of `place` that came with kind 11.
+/// The options of `place` that came with feature level 11.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Placement {
     /// The name of a node, or the host name of its machine.

@@ -35,11 +35,11 @@ pub struct ServiceRecord {
     /// number until the next `disco apply`, or until the declaration in cluster.js changes.
     #[n(3)]
     pub manual_replicas: Option<u32>,
-    /// Set if a script has chosen `manual_replicas` (kind 11).
+    /// Set if a script has chosen `manual_replicas` (feature level 11).
     #[n(20)]
     pub is_scaled_by_script: Option<bool>,
-    /// The number of replicas that autoscaling has chosen within `Replicas::Range` (kind 8). It is
-    /// kept when the leader or the version changes.
+    /// The number of replicas that autoscaling has chosen within `Replicas::Range` (feature level
+    /// 8). It is kept when the leader or the version changes.
     #[n(22)]
     pub autoscaled_replicas: Option<u32>,
     #[n(4)]
@@ -65,14 +65,14 @@ pub struct ServiceRecord {
     #[n(10)]
     pub rollback_reason: Option<String>,
     /// Set while the service has its spec from a rollback, so that its migration may be older than
-    /// its data (kind 14).
+    /// its data (feature level 14).
     #[n(84)]
     pub is_rolled_back: Option<bool>,
-    /// The last version that only brought a secret's value, and could not wait for dependencies that
-    /// are down (kind 14).
+    /// The last version that only brought a secret's value, and could not wait for dependencies
+    /// that are down (feature level 14).
     #[n(87)]
     pub urgent_version: Option<u64>,
-    /// How an old task has answered before the last update that had one to ask (kind 14).
+    /// How an old task has answered before the last update that had one to ask (feature level 14).
     #[n(85)]
     pub baseline: Option<Box<Baseline>>,
     /// If the service has one task: `TaskRecord::hostname_suffix` of all its tasks.
@@ -82,11 +82,11 @@ pub struct ServiceRecord {
     /// when the tasks are gone, because the tasks may have failed for lack of these files.
     #[n(12)]
     pub withheld_files: Option<Vec<WithheldFiles>>,
-    /// See [`ServiceRecord::backups_before_update`] (kind 8).
+    /// See [`ServiceRecord::backups_before_update`] (feature level 8).
     #[n(13)]
     pub update_backups: Option<Vec<UpdateBackup>>,
     /// Set while the newest version needs a migration. Meanwhile, no task of that version starts
-    /// (kind 8).
+    /// (feature level 8).
     #[n(14)]
     pub migration: Option<Migration>,
     /// The task of the failed migration that has stopped this update, or that has caused the
@@ -98,74 +98,80 @@ pub struct ServiceRecord {
     /// list.
     #[n(16)]
     pub unmigrated: Option<Vec<u64>>,
-    /// Set from `disco stop` until the service runs again (kind 8).
+    /// Set from `disco stop` until the service runs again (feature level 8).
     #[n(31)]
     pub manual_stop: Option<ManualStop>,
     /// Who has stopped the service, until somebody starts it. `None` also if no login is known
-    /// (kind 14).
+    /// (feature level 14).
     #[n(83)]
     pub stopped_by: Option<Box<StopAuthor>>,
     /// The service's version when it last started after a stop. No older version starts again,
-    /// because the data may have been migrated meanwhile (kind 10).
+    /// because the data may have been migrated meanwhile (feature level 10).
     #[n(40)]
     pub resumed_version: Option<u64>,
     /// See `ServiceSpec::deploy`.
     #[n(18)]
     pub deploy: Option<Box<DeployRecord>>,
-    /// If the service mounts host paths: the node of the task that was forgotten last (kind 9).
+    /// If the service mounts host paths: the node of the task that was forgotten last (feature
+    /// level 9).
     #[n(32)]
     pub last_node: Option<NodeId>,
-    /// The service's ports that are already in use on a node, each with that node (kind 9).
+    /// The service's ports that are already in use on a node, each with that node (feature level
+    /// 9).
     #[n(33)]
     pub ports_in_use: Option<Vec<(NodeId, crate::network::link::PortInUse)>>,
-    /// What has begun the newest update (kind 9).
+    /// What has begun the newest update (feature level 9).
     #[n(34)]
     pub origin: Option<UpdateOrigin>,
-    /// Set while a rollback waits, because the new image may have changed the data (kind 9).
+    /// Set while a rollback waits, because the new image may have changed the data (feature level
+    /// 9).
     #[n(35)]
     pub changed_data: Option<Box<ChangedData>>,
     /// The published TCP ports on which the service's tasks have last listened, each as the port in
-    /// the container and the public port. The next task must listen on these ports too (kind 10).
+    /// the container and the public port. The next task must listen on these ports too (feature
+    /// level 10).
     #[n(36)]
     pub served_ports: Option<Vec<(u16, u16)>>,
-    /// The newest version whose tasks had too little memory to start beside the old tasks (kind
-    /// 11).
+    /// The newest version whose tasks had too little memory to start beside the old tasks (feature
+    /// level 11).
     #[n(45)]
     pub stop_first_version: Option<u64>,
     /// The last update that a hook has rolled back. It is cleared when the service gets that spec
-    /// again (kind 11).
+    /// again (feature level 11).
     #[n(19)]
     pub rejection: Option<Rejection>,
-    /// The nodes on which the service first ran (kind 11).
+    /// The nodes on which the service first ran (feature level 11).
     #[n(37)]
     pub first_nodes: Option<Vec<NodeId>>,
-    /// `None`: the service is from before kind 11, so the ties that came with that kind are only
-    /// preferences (see `PlacementConstraint::is_required`).
+    /// `None`: the service is from before feature level 11, so the ties that came with that level
+    /// are only preferences (see `PlacementConstraint::is_required`).
     #[n(38)]
     pub has_strict_constraints: Option<bool>,
-    /// When the service's `update.before` or its own task last finished (kind 12).
+    /// When the service's `update.before` or its own task last finished (feature level 12).
     #[n(60)]
     pub finished_ms: Option<u64>,
-    /// Set while the work of `finished_ms` must be repeated, because a failover has undone it (kind
-    /// 12).
+    /// Set while the work of `finished_ms` must be repeated, because a failover has undone it
+    /// (feature level 12).
     #[n(61)]
     pub rerun: Option<Box<Rerun>>,
-    /// When the last update that changed the service's program was complete (kind 13).
+    /// When the last update that changed the service's program was complete (feature level 13).
     #[n(80)]
     pub deployed_ms: Option<u64>,
-    /// Set from a failover of the service's database until the service has restarted (kind 13).
+    /// Set from a failover of the service's database until the service has restarted (feature level
+    /// 13).
     #[n(81)]
     pub failover_restart: Option<Box<FailoverRestart>>,
-    /// Set once the service is known to be a server or a worker, and not a job (kind 14).
+    /// Set once the service is known to be a server or a worker, and not a job (feature level 14).
     #[n(82)]
     pub long_running: Option<LongRunning>,
-    /// Set while the update cannot be finished because of absent nodes (kind 14).
+    /// Set while the update cannot be finished because of absent nodes (feature level 14).
     #[n(86)]
     pub late_update: Option<Box<LateUpdate>>,
-    /// The versions in `specs` whose placement has selected devices when it was applied (kind 14).
+    /// The versions in `specs` whose placement has selected devices when it was applied (feature
+    /// level 14).
     #[n(90)]
     pub device_versions: Option<Vec<u64>>,
-    /// For a service that runs on every device, from its second version on (kind 14).
+    /// For a service that runs on every device, from its second version on (feature level 14).
     #[n(95)]
     pub former: Option<Box<FormerVersion>>,
 }
@@ -204,7 +210,7 @@ pub enum LongRunning {
     /// See `TaskReport::is_long_running`.
     #[n(0)]
     Reported,
-    /// The service ran at the upgrade to kind 14.
+    /// The service ran at the upgrade to feature level 14.
     #[n(1)]
     AtUpgrade,
 }
@@ -449,8 +455,8 @@ pub enum UpdateOrigin {
     /// The cluster has begun a rollback after a failure.
     #[n(2)]
     AutomaticRollback,
-    /// A user has set these secrets of the first project, which `cluster.deploy` passes on (kind
-    /// 10).
+    /// A user has set these secrets of the first project, which `cluster.deploy` passes on (feature
+    /// level 10).
     #[n(3)]
     DeploySecrets(#[n(0)] Vec<String>),
 }

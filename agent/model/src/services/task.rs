@@ -71,22 +71,22 @@ pub struct TaskRecord {
     /// It is cleared once the task has run.
     #[n(12)]
     pub has_pending_merges: Option<bool>,
-    /// See `TaskOrder::address` (kind 8). The address passes to a successor once the task is
-    /// unwanted and has ended.
+    /// See `TaskOrder::address` (feature level 8). The address passes to a successor once the task
+    /// is unwanted and has ended.
     #[n(13)]
     pub address: Option<Ipv4Address>,
-    /// See `TaskOrder::shares_network_with` (kind 8).
+    /// See `TaskOrder::shares_network_with` (feature level 8).
     #[n(14)]
     pub shares_network_with: Option<TaskNumber>,
-    /// The `--timeout` of the command that stops the task. It replaces the declared timeout (kind
-    /// 10).
+    /// The `--timeout` of the command that stops the task. It replaces the declared timeout
+    /// (feature level 10).
     #[n(17)]
     pub stop_timeout_ms: Option<u64>,
-    /// When the task's node first reported the task's latest process (kind 10).
+    /// When the task's node first reported the task's latest process (feature level 10).
     #[n(18)]
     pub started_ms: Option<u64>,
     /// A hash of the encrypted secrets with which all of the task's processes have started. `None`:
-    /// it has none, or they have differed (kind 14).
+    /// it has none, or they have differed (feature level 14).
     #[n(24)]
     pub secrets_fingerprint: Option<u64>,
 }
@@ -289,11 +289,11 @@ pub struct TaskOrder {
     #[cbor(default)]
     pub had_data: BTreeMap<u64, bool>,
     /// The task's `data_folders`, and those of other services that overlap them. `None` for a task
-    /// without data, and before kind 14.
+    /// without data, and before feature level 14.
     #[n(29)]
     pub folders: Option<BTreeMap<String, FolderOrder>>,
-    /// One of the task's volumes was renamed. A runner of kind 7 would not find the folder, and
-    /// would create an empty folder.
+    /// One of the task's volumes was renamed. A runner of feature level 7 would not find the
+    /// folder, and would create an empty folder.
     #[n(32)]
     #[cbor(default)]
     pub has_renamed_volume: bool,
@@ -333,7 +333,7 @@ pub struct TaskOrder {
     /// for `awaited_ports`.
     #[n(49)]
     pub response_watch: Option<Box<ResponseWatch>>,
-    /// Set for one old task of such an update, until its answers are recorded (kind 14).
+    /// Set for one old task of such an update, until its answers are recorded (feature level 14).
     #[n(66)]
     pub baseline_request: Option<Box<BaselineRequest>>,
     /// The numbers of the writable volumes on which no task has finished a first start. The runner
@@ -405,8 +405,8 @@ pub struct NextImage {
     pub version: u64,
     #[n(2)]
     pub image: Image,
-    /// The next version needs a runner of kind 8 (`ServiceSpec::needs_newer_runner`). Without such
-    /// a runner, the current task must keep running.
+    /// The next version needs a runner of feature level 8 (`ServiceSpec::needs_newer_runner`).
+    /// Without such a runner, the current task must keep running.
     #[n(3)]
     #[cbor(default)]
     pub needs_newer_runner: bool,

@@ -46,31 +46,31 @@ pub struct TaskReport {
     pub unhealthy: Option<String>,
     #[n(11)]
     pub held_files: Option<Vec<WithheldFiles>>,
-    /// The code of `error`, or of `unhealthy` if there is no error (kind 8). If there is a text but
-    /// no code, an earlier release has made the report.
+    /// The code of `error`, or of `unhealthy` if there is no error (feature level 8). If there is a
+    /// text but no code, an earlier release has made the report.
     #[n(12)]
     pub note: Option<TaskNote>,
-    /// How the container was connected at its last start (kind 8).
+    /// How the container was connected at its last start (feature level 8).
     #[n(13)]
     pub attachment: Option<NetworkAttachment>,
-    /// See `TaskEvent::FileWritten` (kind 14).
+    /// See `TaskEvent::FileWritten` (feature level 14).
     #[n(14)]
     pub written_file: Option<String>,
-    /// Set while the task is in its first start on a new volume (kind 13).
+    /// Set while the task is in its first start on a new volume (feature level 13).
     #[n(20)]
     pub first_start: Option<FirstStart>,
-    /// See `TaskEvent::Imports` (kind 14).
+    /// See `TaskEvent::Imports` (feature level 14).
     #[n(21)]
     pub imports: Option<ImportsByVolume>,
     /// `Some(true)`: the task is a server or a worker. It has a health check, has exposed or opened
-    /// a port, or has stayed up for ten minutes (kind 14).
+    /// a port, or has stayed up for ten minutes (feature level 14).
     #[n(22)]
     pub is_long_running: Option<bool>,
-    /// The answer to `TaskOrder::baseline_request` (kind 14).
+    /// The answer to `TaskOrder::baseline_request` (feature level 14).
     #[n(23)]
     pub baseline: Option<Baseline>,
     /// `Some(true)`: the new task of an update has given its first response, and waits only for the
-    /// end of its `grace` (kind 14).
+    /// end of its `grace` (feature level 14).
     #[n(24)]
     pub has_answered: Option<bool>,
 }
@@ -88,8 +88,9 @@ pub struct WithheldFiles {
     /// The first of these files, with paths like `path`.
     #[n(2)]
     pub names: Vec<String>,
-    /// Set if the changes come from `disco restart` (kind 13). They are then no problem in the
-    /// status, except on a restored volume, and `names` has the files to which the limit applies.
+    /// Set if the changes come from `disco restart` (feature level 13). They are then no problem in
+    /// the status, except on a restored volume, and `names` has the files to which the limit
+    /// applies.
     #[n(3)]
     pub restart_limit: Option<crate::volumes::local_part::RestartLimit>,
 }
@@ -108,7 +109,7 @@ impl WithheldFiles {
 }
 
 impl TaskReport {
-    /// Whether this report uses any of the fields that kind 7 added.
+    /// Whether this report uses any of the fields that feature level 7 added.
     pub(crate) fn has_new_fields(&self) -> bool {
         self.pull_percent.is_some()
             || self.prefetched_version.is_some()

@@ -46,9 +46,9 @@ macro_rules! task_texts {
 
 #[allow(clippy::for_kv_map, reason = "`values` and `values_mut` would need a macro each")]
 impl ServiceSpec {
-    /// Returns the texts for a task that may be templates with secrets ([`secret_text`], kind 14):
-    /// the words of the entrypoint, the hooks, the health check and the migration, and the path
-    /// and the headers of an HTTP check.
+    /// Returns the texts for a task that may be templates with secrets ([`secret_text`], feature
+    /// level 14): the words of the entrypoint, the hooks, the health check and the migration, and
+    /// the path and the headers of an HTTP check.
     pub fn task_texts(&self) -> Vec<&String> {
         task_texts!(self)
     }

@@ -56,10 +56,11 @@ pub struct BackupOptions {
     #[n(12)]
     #[cbor(default)]
     pub disks: BTreeMap<String, u32>,
-    /// The backups go into this folder of each volume's own node (kind 9).
+    /// The backups go into this folder of each volume's own node (feature level 9).
     #[n(13)]
     pub folder: Option<String>,
-    /// The time within which a whole repository is read back (kind 10, as is the next field).
+    /// The time within which a whole repository is read back (feature level 10, as is the next
+    /// field).
     #[n(14)]
     pub verify_ms: Option<u64>,
     /// Set by `to: "node"`: the project's backups stay on nodes, and do not go to the cluster's
@@ -68,12 +69,12 @@ pub struct BackupOptions {
     pub stays_on_nodes: Option<bool>,
     /// The volume names that have `on_loss: "wait"`, as written in cluster.js. These volumes do not
     /// inherit failover options from a pattern like `*`. Set only if the project uses such patterns
-    /// (`defaults.rs`, kind 11).
+    /// (`defaults.rs`, feature level 11).
     #[n(16)]
     pub without_failover: Option<Vec<String>>,
     /// The volumes and patterns for which cluster.js asks for the default backup, as with `backup:
     /// true`. They stay nightly if a pattern like `*` asks for fewer backups, or none. Set only if
-    /// the project has such a pattern (`defaults.rs`, kind 13).
+    /// the project has such a pattern (`defaults.rs`, feature level 13).
     #[n(17)]
     pub with_default_backup: Option<Vec<String>>,
 }
@@ -150,7 +151,7 @@ pub struct VolumeBackupOptions {
     /// `None`: only a user can start a restore.
     #[n(8)]
     pub restore_after_ms: Option<u64>,
-    /// The number of nodes that hold the volume, if more than one node does (kind 9).
+    /// The number of nodes that hold the volume, if more than one node does (feature level 9).
     #[n(9)]
     pub mirrors: Option<u8>,
 }
@@ -177,8 +178,8 @@ static ON_REQUEST: VolumeBackupOptions = VolumeBackupOptions {
 };
 
 impl VolumeBackupOptions {
-    /// Returns the names of the secrets in `pre_backup_command`, whose words may be templates (kind
-    /// 14).
+    /// Returns the names of the secrets in `pre_backup_command`, whose words may be templates
+    /// (feature level 14).
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         let templates = self.pre_backup_command.iter().filter(|word| secret_text::is_text(word));
         templates.flat_map(|template| secret_text::names(template))
@@ -222,7 +223,7 @@ pub struct Bucket {
     #[n(3)]
     pub key: String,
     /// The project that owns the secret `key`, if that is not the project of the backups. No script
-    /// can set this (kind 10).
+    /// can set this (feature level 10).
     #[n(4)]
     pub key_owner: Option<ProjectName>,
 }
@@ -258,9 +259,9 @@ impl BackupOptions {
         self.volumes.get(per_node::declared_name(volume).trim_end_matches('/'))
     }
 
-    /// Whether the options need log commands of kind 8, because they name a bind mount, or ask for
-    /// backups more often than every `COPY_OFTEN_MS`.
-    pub(crate) fn has_volumes_of_kind_8(&self) -> bool {
+    /// Whether the options need log commands of feature level 8, because they name a bind mount, or
+    /// ask for backups more often than every `COPY_OFTEN_MS`.
+    pub(crate) fn has_volumes_of_level_8(&self) -> bool {
         let is_often = |backup: &VolumeBackupOptions| {
             backup.every_ms.is_some_and(|every| every < crate::base::limits::COPY_OFTEN_MS)
         };

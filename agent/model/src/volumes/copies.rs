@@ -78,13 +78,13 @@ pub struct Repository {
     #[n(18)]
     #[cbor(default)]
     pub older_backups: Vec<BackupRef>,
-    /// When a file of the repository was first found missing or changed (kind 8). Such a repository
-    /// gets no more backups, because they would refer to the damaged data instead of storing it
-    /// again.
+    /// When a file of the repository was first found missing or changed (feature level 8). Such a
+    /// repository gets no more backups, because they would refer to the damaged data instead of
+    /// storing it again.
     #[n(19)]
     pub damaged_ms: Option<u64>,
-    /// The volume's name, if it is not `name`: after a rename, and for a folder of a node (kind 8,
-    /// as are the next fields).
+    /// The volume's name, if it is not `name`: after a rename, and for a folder of a node (feature
+    /// level 8, as are the next fields).
     #[n(20)]
     pub owner: Option<String>,
     /// Set if the volume's data was replaced after the newest backup: the number of the volume that
@@ -105,8 +105,8 @@ pub struct Repository {
     /// rename.
     #[n(24)]
     pub is_displaced: Option<bool>,
-    /// Set while the repository has data that no backup needs any more (kind 9, as is the next
-    /// field).
+    /// Set while the repository has data that no backup needs any more (feature level 9, as is the
+    /// next field).
     #[n(25)]
     pub pruning: Option<PruneState>,
     /// For how long leaders have seen that no volume has this repository's volume name. See
@@ -114,13 +114,13 @@ pub struct Repository {
     #[n(26)]
     pub waited_ms: Option<u64>,
     /// Set while the repository's files move to another node: the number of the new repository
-    /// there (kind 9). The new repository has neither a name nor a volume until it replaces this
-    /// repository.
+    /// there (feature level 9). The new repository has neither a name nor a volume until it
+    /// replaces this repository.
     #[n(27)]
     pub moves_to: Option<u64>,
     /// The times of the first and the last backup that could not be read back. Later backups may
-    /// share data with these, so no backup from the first time on counts as verified (kind 10, as
-    /// are the next fields).
+    /// share data with these, so no backup from the first time on counts as verified (feature level
+    /// 10, as are the next fields).
     #[n(28)]
     pub unverified_ms: Option<(u64, u64)>,
     /// The path at which `disco restore` has found the repository, relative to its bucket or
@@ -130,7 +130,8 @@ pub struct Repository {
     /// Set if a person has said that the password is kept outside of the cluster.
     #[n(30)]
     pub is_password_saved: Option<bool>,
-    /// [`BackupRef::round_ms`] of the backup that is due (kind 12, as are the next fields).
+    /// [`BackupRef::round_ms`] of the backup that is due (feature level 12, as are the next
+    /// fields).
     #[n(31)]
     pub due_round_ms: Option<u64>,
     /// [`BackupRef::round_ms`] of the newest backup.
@@ -143,8 +144,8 @@ pub struct Repository {
     #[n(34)]
     pub deleted_for_space_ms: Option<u64>,
     /// Set once the volume's node has found that the first backup in this repository is large,
-    /// until that backup is made. No update and no other backup waits for it (kind 14, as are the
-    /// next fields).
+    /// until that backup is made. No update and no other backup waits for it (feature level 14, as
+    /// are the next fields).
     #[n(40)]
     pub is_large: Option<bool>,
     /// Set if only the schedule has asked for the last requested backup, and the repository is on
@@ -227,10 +228,10 @@ pub enum RepositoryLocation {
     Node(#[n(0)] NodeId),
     #[n(1)]
     Bucket(#[n(0)] Box<Bucket>),
-    /// A folder of this node that cluster.js has named (kind 9).
+    /// A folder of this node that cluster.js has named (feature level 9).
     #[n(2)]
     Folder(#[n(0)] NodeId, #[n(1)] String),
-    /// The folder of an earlier cluster, which is read on whichever node has it (kind 10).
+    /// The folder of an earlier cluster, which is read on whichever node has it (feature level 10).
     #[n(3)]
     Mounted(#[n(0)] String),
 }
@@ -411,16 +412,16 @@ pub struct StandbyVolume {
     pub problem: String,
     #[n(6)]
     pub changed_ms: u64,
-    /// The images that the node had when it last unpacked a backup (kind 12).
+    /// The images that the node had when it last unpacked a backup (feature level 12).
     #[n(7)]
     pub images: Option<Vec<crate::base::digest::Digest>>,
     /// The standby on another node that this standby replaces. The previous standby is kept until
-    /// this standby has unpacked a backup (kind 12).
+    /// this standby has unpacked a backup (feature level 12).
     #[n(8)]
     pub previous: Option<Box<StandbyVolume>>,
     /// Set if the standby has moved to this node because it failed on another node. A pinned
     /// standby does not follow the standbys of other volumes, which could lead it back to that node
-    /// (kind 12).
+    /// (feature level 12).
     #[n(9)]
     pub is_pinned: Option<bool>,
 }
@@ -536,10 +537,10 @@ pub struct SourceBackup {
     #[cbor(default)]
     pub is_filled: bool,
     /// Set while the restore may fall back from a damaged backup to an older backup: the repository
-    /// with which the restore began (kind 8).
+    /// with which the restore began (feature level 8).
     #[n(9)]
     pub began_with: Option<u64>,
-    /// Set if `on_loss` or `disco node restore` began the restore (kind 12).
+    /// Set if `on_loss` or `disco node restore` began the restore (feature level 12).
     #[n(10)]
     pub is_failover: Option<bool>,
 }

@@ -20,7 +20,7 @@ pub struct BackupRecord {
     /// digests.
     #[n(3)]
     pub is_verified: bool,
-    /// `None`: a node or a leader of an earlier release has made the backup (kind 8).
+    /// `None`: a node or a leader of an earlier release has made the backup (feature level 8).
     #[n(4)]
     pub details: Option<BackupDetails>,
 }
@@ -62,14 +62,14 @@ pub struct BackupDetails {
     /// `Repository::read_until_ms`.
     #[n(4)]
     pub read_until_ms: Option<u64>,
-    /// Set if the backup is stored, but could not be read back from its bucket (kind 10).
+    /// Set if the backup is stored, but could not be read back from its bucket (feature level 10).
     #[n(5)]
     pub is_unverified: Option<bool>,
-    /// Set if the bind mount is a single file. The backup has the file under the file's name (kind
-    /// 11).
+    /// Set if the bind mount is a single file. The backup has the file under the file's name
+    /// (feature level 11).
     #[n(6)]
     pub is_file: Option<bool>,
-    /// Set if the volume has device files that the backup leaves out (kind 13).
+    /// Set if the volume has device files that the backup leaves out (feature level 13).
     #[n(7)]
     pub lacks_devices: Option<bool>,
 }
@@ -84,10 +84,11 @@ pub struct BackupRef {
     #[n(1)]
     id: u64,
     /// Set if thinning may delete the backup: the time at which the schedule asked for the backup.
-    /// Volumes that are backed up together have the same value (kind 12).
+    /// Volumes that are backed up together have the same value (feature level 12).
     #[n(2)]
     pub round_ms: Option<u64>,
-    /// Set if only the schedule has asked for this backup on the volume's own disk (kind 14).
+    /// Set if only the schedule has asked for this backup on the volume's own disk (feature level
+    /// 14).
     #[n(3)]
     pub is_unasked: Option<bool>,
 }

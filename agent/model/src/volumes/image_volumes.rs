@@ -88,8 +88,8 @@ pub fn volume_name(service: &str, path: &str) -> String {
 
 impl ContainerSpec {
     /// Returns the paths that hold data, but have no volume: they are among the container's own
-    /// files. Writable uploaded files count unless `keeps_shared_files`: a runner before kind 14
-    /// gives each task its own copy of them.
+    /// files. Writable uploaded files count unless `keeps_shared_files`: a runner before feature
+    /// level 14 gives each task its own copy of them.
     pub fn data_paths_without_volume(&self, keeps_shared_files: bool) -> Vec<String> {
         let mut paths = uncovered_image_volumes(self);
         if !keeps_shared_files {

@@ -36,7 +36,7 @@ use core::fmt;
 /// names of those modules never begin with a dot.
 pub const LIST: &str = ".files";
 /// The kind of log commands from which nodes keep the files that tasks share without a volume.
-pub const SHARED_FILES_KIND: u32 = 14;
+pub const SHARED_FILES_LEVEL: u32 = 14;
 /// Entries that a new disk or a new checkout has in a folder without data.
 pub const PLACEHOLDERS: [&str; 4] = ["lost+found", ".gitkeep", ".gitignore", ".keep"];
 
@@ -441,7 +441,8 @@ impl ServiceSpec {
     }
 
     /// Removes the content that `disco restart` has sent for volumes, so that a runner leaves those
-    /// volumes unchanged. A runner before kind 13 would apply the rules of `disco up` to it.
+    /// volumes unchanged. A runner before feature level 13 would apply the rules of `disco up` to
+    /// it.
     pub fn withhold_restart_uploads(&mut self) {
         for mount in self.container.iter_mut().flat_map(|container| &mut container.mounts) {
             if mount.is_from_restart()

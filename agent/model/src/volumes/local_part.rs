@@ -27,8 +27,8 @@ pub struct LocationInVolume {
     #[n(4)]
     pub overwrite: Option<OverwriteConsent>,
     /// `Some(true)`: the content comes from `disco restart`, which asks no questions. So the node
-    /// deletes nothing, and adds no files to a folder that a service has changed (kind 13). The
-    /// mark is removed once the node has applied all changes.
+    /// deletes nothing, and adds no files to a folder that a service has changed (feature level
+    /// 13). The mark is removed once the node has applied all changes.
     #[n(5)]
     pub is_from_restart: Option<bool>,
 }

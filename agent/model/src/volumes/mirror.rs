@@ -162,8 +162,8 @@ pub enum MirrorChange {
 }
 
 impl MirrorChange {
-    /// See `Command::kind`.
-    pub(crate) fn kind(&self) -> u32 {
+    /// See `Command::feature_level`.
+    pub(crate) fn feature_level(&self) -> u32 {
         use MirrorChange::*;
         match self {
             Alone(_) | InStep(_) | Takeover | Started | Ended | Assign(_) | Yield | Doubt

@@ -24,8 +24,8 @@ pub struct UpdateBackup {
     /// The earlier update may have changed the data already.
     #[n(4)]
     pub before_earlier_update: Option<BackupRef>,
-    /// `None`: there is no last pass, so `before_update` may lack writes of the old version (kind
-    /// 14, as is the next field).
+    /// `None`: there is no last pass, so `before_update` may lack writes of the old version
+    /// (feature level 14, as is the next field).
     #[n(5)]
     pub last_pass: Option<LastPass>,
     /// Set if the service does not mount the volume, but its migration can reach it.
@@ -69,7 +69,7 @@ pub enum UpdateBackupStep {
     #[n(2)]
     Failed(#[n(0)] String),
     /// A node that the backup needs is lost. The update waits, and the backup is planned again when
-    /// the volume's node is present (kind 14).
+    /// the volume's node is present (feature level 14).
     #[n(3)]
     Postponed,
 }

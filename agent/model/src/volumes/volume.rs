@@ -35,51 +35,52 @@ pub struct VolumeRecord {
     /// own folder and begins empty.
     #[n(2)]
     pub number: u64,
-    /// `Some(true)` once the volume has got its first content (kind 8). From then on, a missing
-    /// folder is an error, and not a new volume.
+    /// `Some(true)` once the volume has got its first content (feature level 8). From then on, a
+    /// missing folder is an error, and not a new volume.
     #[n(3)]
     pub is_filled: Option<bool>,
-    /// If the volume was restored, or is being restored: the time of the backup (kind 8).
+    /// If the volume was restored, or is being restored: the time of the backup (feature level 8).
     #[n(4)]
     pub restored_ms: Option<u64>,
-    /// The names that the volume had before it was renamed (kind 8), and the name with a stack's
-    /// prefix that stands for it (kind 14). A service that still asks for one of these names waits,
-    /// instead of starting with an empty volume.
+    /// The names that the volume had before it was renamed (feature level 8), and the name with a
+    /// stack's prefix that stands for it (feature level 14). A service that still asks for one of
+    /// these names waits, instead of starting with an empty volume.
     #[n(5)]
     pub former_names: Option<Vec<String>>,
-    /// Set from a restore by `on_loss` until a user acknowledges the lost writes (kind 9).
+    /// Set from a restore by `on_loss` until a user acknowledges the lost writes (feature level 9).
     #[n(6)]
     pub dropped: Option<DroppedWrites>,
-    /// The last images that have run on the volume, in the order of their first runs (kind 9).
+    /// The last images that have run on the volume, in the order of their first runs (feature level
+    /// 9).
     #[n(7)]
     pub writers: Option<Vec<VolumeWriter>>,
-    /// Set once a backup has lacked most of the data of the previous backup (kind 12).
+    /// Set once a backup has lacked most of the data of the previous backup (feature level 12).
     #[n(8)]
     pub shrinkage: Option<super::shrinkage::Shrinkage>,
     /// `Some(true)` from the volume's creation until a task has finished its first start on it
-    /// (kind 13). A restored, imported or moved volume is never new.
+    /// (feature level 13). A restored, imported or moved volume is never new.
     #[n(9)]
     pub is_new: Option<bool>,
-    /// The last import into the volume, unless it has finished (kind 14).
+    /// The last import into the volume, unless it has finished (feature level 14).
     #[n(15)]
     pub first_import: Option<alloc::boxed::Box<FirstImport>>,
     /// For each service whose migration can reach the volume without mounting it: the fingerprint
-    /// of the image with which that migration last finished (kind 14).
+    /// of the image with which that migration last finished (feature level 14).
     #[n(20)]
     pub migrated_by: Option<BTreeMap<String, u64>>,
     /// `Some(true)` if a user has given the volume its name, as with an import or a rename, and no
-    /// Compose stack has taken it under that name yet (kind 14).
+    /// Compose stack has taken it under that name yet (feature level 14).
     #[n(12)]
     pub is_named_by_user: Option<bool>,
     /// How long the volume's device has been absent since the volume's newest backup, not counting
-    /// a current absence (kind 14, as is the next field).
+    /// a current absence (feature level 14, as is the next field).
     #[n(40)]
     pub absent_ms: Option<u64>,
     /// For a per-node volume: the last backup that each service has requested before its update.
     #[n(41)]
     pub backups_in_turn: Option<Vec<BackupInTurn>>,
     /// Set if `node` is a device that was removed: its last name. The record stays, so that the
-    /// volume's backups can be restored onto the device's replacement (kind 14).
+    /// volume's backups can be restored onto the device's replacement (feature level 14).
     #[n(30)]
     pub removed_device: Option<String>,
 }
@@ -172,7 +173,7 @@ pub struct TrashedVolume {
     #[n(7)]
     #[cbor(default)]
     pub is_replaced: bool,
-    /// See `VolumeChange::Waited` (kind 9).
+    /// See `VolumeChange::Waited` (feature level 9).
     #[n(8)]
     pub waited_ms: Option<u64>,
 }
@@ -229,7 +230,7 @@ pub struct VolumeView {
     /// The volume is backed up only when a user asks.
     pub has_no_backup_schedule: bool,
     /// How long the backups would outlive the volume. 0: they are deleted with its data, as before
-    /// kind 8.
+    /// feature level 8.
     pub retention_ms: u64,
     /// The node that would take over, and whether it has the newest backup and the images.
     pub standby: Option<(NodeId, bool)>,
@@ -286,8 +287,8 @@ pub enum VolumeChange {
         #[n(3)]
         replace: bool,
     },
-    /// Orders the deletion of a given-up volume's data, or from kind 8 on also of a repository.
-    /// Unless `early` is set, this is refused until the retention time is over.
+    /// Orders the deletion of a given-up volume's data, or from feature level 8 on also of a
+    /// repository. Unless `early` is set, this is refused until the retention time is over.
     #[n(3)]
     Delete {
         #[n(0)]
@@ -337,7 +338,7 @@ pub enum VolumeChange {
         /// Selects the backup by its time. `None` selects the newest backup.
         #[n(8)]
         at_ms: Option<u64>,
-        /// Set by `disco node restore` (kind 12).
+        /// Set by `disco node restore` (feature level 12).
         #[n(9)]
         is_failover: Option<bool>,
     },
@@ -439,8 +440,8 @@ pub enum VolumeChange {
         #[n(1)]
         zone: String,
     },
-    /// The first backup in the repository with this number is large, see
-    /// [`Repository::is_large`] (kind 14).
+    /// The first backup in the repository with this number is large, see [`Repository::is_large`]
+    /// (feature level 14).
     #[n(68)]
     CopyIsLarge(#[n(0)] u64),
     /// Like `CopyFailed`, but the reason is that a file of the repository is missing or was
@@ -504,7 +505,7 @@ pub enum VolumeChange {
         /// A message for the user, or empty.
         #[n(2)]
         problem: String,
-        /// The images that the standby has fetched (kind 12).
+        /// The images that the standby has fetched (feature level 12).
         #[n(3)]
         images: Option<Vec<crate::base::digest::Digest>>,
     },
@@ -531,7 +532,7 @@ pub enum VolumeChange {
         since_ms: u64,
     },
     /// Requests a backup of the per-node volume `name`, because its node is about to get this
-    /// `version` of `service` (kind 14).
+    /// `version` of `service` (feature level 14).
     #[n(75)]
     BackUpInTurn {
         #[n(0)]
@@ -610,12 +611,12 @@ pub enum VolumeChange {
 }
 
 impl VolumeChange {
-    /// Returns the lowest format version ("kind") of the Raft log that can express this change.
+    /// Returns the lowest feature level that can express this change.
     ///
-    /// Volumes came with format 7, and later releases have added changes and optional fields. A
-    /// change needs the format of the newest field that it uses, because an older manager would
+    /// Volumes came with level 7, and later releases have added changes and optional fields. A
+    /// change needs the level of the newest field that it uses, because an older manager would
     /// ignore that field.
-    pub(crate) fn kind(&self) -> u32 {
+    pub(crate) fn feature_level(&self) -> u32 {
         use self::VolumeChange::*;
         match self {
             // A finished backup may come with details about how it went.
@@ -629,9 +630,9 @@ impl VolumeChange {
                 Some(_) => 8,
                 None => 7,
             },
-            Mirror { change, .. } => change.kind(),
+            Mirror { change, .. } => change.feature_level(),
 
-            // The other changes, from the newest format to the oldest. A pattern like `is_failover:
+            // The other changes, from the highest level to the lowest. A pattern like `is_failover:
             // Some(_)` tests only whether that later field is present; its value does not matter.
             BackUpInTurn { .. } | BackupOverdue { .. } | CopyIsLarge(_) | Create { .. } => 14,
             FromCopy { is_failover: Some(_), .. }

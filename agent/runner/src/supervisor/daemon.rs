@@ -102,7 +102,7 @@ impl Supervisor {
             // All container options that the earliest releases lacked.
             keeps_files: true,
             // The newest version of the cluster's commands that this runner understands.
-            kinds_known: disco_model::command::KINDS_KNOWN,
+            feature_level: disco_model::command::FEATURE_LEVEL_MAX,
         });
     }
 

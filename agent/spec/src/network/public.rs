@@ -257,7 +257,7 @@ mod tests {
         let line = |(name, value): (String, Vec<String>)| {
             Some(format!("[{} {}", name.strip_prefix("public[")?, value.join(" ")))
         };
-        (spec.kind(), spec.options().into_iter().filter_map(line).collect())
+        (spec.feature_level(), spec.options().into_iter().filter_map(line).collect())
     }
 
     #[test]

@@ -171,15 +171,12 @@ pub fn main(build: BuildFeatures) -> ExitCode {
             println!("discod {}", crate::VERSION);
             return ExitCode::from(EXIT_SUCCESS);
         }
-        // Before an upgrade, a new binary is asked for its release and the log version it supports.
+        // Before an upgrade, a new binary is asked for its release and its feature level.
         Ok(Invocation::Check) => {
             print!(
                 "{}",
-                ProgramInfo {
-                    version: crate::VERSION.into(),
-                    commands_known: build.newest_log_version
-                }
-                .text()
+                ProgramInfo { version: crate::VERSION.into(), feature_level: build.feature_level }
+                    .text()
             );
             return ExitCode::from(EXIT_SUCCESS);
         }
@@ -235,8 +232,8 @@ fn run_daemon(config: Config, build: BuildFeatures) -> Result<(), RunError> {
     }
 
     // If an upgrade has selected another binary, exec that one now.
-    let programs = ProgramStore::open(data_dir.path(), build.newest_log_version)
-        .map_err(RunError::Programs)?;
+    let programs =
+        ProgramStore::open(data_dir.path(), build.feature_level).map_err(RunError::Programs)?;
     upgrade::become_chosen(&programs).map_err(RunError::Programs)?;
 
     // The database library panics on some corrupt files, so verify the database in a child process.

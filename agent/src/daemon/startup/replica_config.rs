@@ -76,7 +76,7 @@ pub(crate) fn replica_config(
         piece_bytes: limits::PIECE_BYTES,
         timings: timings(config),
         build: program.build,
-        rollback_log_version: program.store.trial().map(|trial| trial.before_knows),
+        rollback_feature_level: program.store.trial().map(|trial| trial.previous_level),
         task_users: task_users(config),
         lacks_memory_controller: machine::controllers()
             .is_some_and(|all| !all.split_whitespace().any(|name| name == "memory")),

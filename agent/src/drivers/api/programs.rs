@@ -107,11 +107,10 @@ impl Api {
         request: v1::ProgramRequest,
     ) -> Result<v1::ProgramReply, Status> {
         let node = from_proto::node_id(&request.node)?;
-        // Tell the node which format version of the Raft log is in use, so that it can refuse a
-        // program that is too old to read the log. This manager's Raft status (`member`) calls that
-        // version `kinds_allowed`, and the request calls it `commands_needed`.
-        let commands_needed = self.member().await?.kinds_allowed;
-        let request = v1::ProgramRequest { commands_needed, ..request };
+        // Tell the node the cluster's feature level, so that it can refuse a program that is too
+        // old to read the log.
+        let cluster_feature_level = self.member().await?.feature_level;
+        let request = v1::ProgramRequest { cluster_feature_level, ..request };
         // Only the step `look` needs to know whether this manager has the program. The check reads
         // the whole file, so skip it for the other steps.
         let manager_has = match Digest::parse(&request.sha256) {
@@ -242,7 +241,7 @@ impl Api {
     async fn check_rolling_upgrade(&self, request: &v1::ProgramRequest) -> Result<(), Status> {
         let obstacle = match request.step.as_str() {
             "look" | "keep" | "give_up" => return Ok(()),
-            _ if request.commands_needed < FEATURE_LEVEL_MIN => {
+            _ if request.cluster_feature_level < FEATURE_LEVEL_MIN => {
                 "the cluster has not finished an upgrade to 0.2.0 or later"
             }
             _ if self.runner.is_too_old() => "this node's runner is older than 0.2.0",
@@ -294,11 +293,9 @@ impl Api {
         }
 
         // Record the trial. This fails if the new binary cannot read the cluster's Raft log.
-        let v1::ProgramRequest {
-            commands_needed: log_format_version, returns: is_rollback, ..
-        } = request;
+        let v1::ProgramRequest { cluster_feature_level, returns: is_rollback, .. } = request;
         self.change_programs(move |programs| {
-            programs.try_next(&requested, request.within_s, log_format_version, is_rollback)
+            programs.try_next(&requested, request.within_s, cluster_feature_level, is_rollback)
         })
         .await?;
 

@@ -1,7 +1,7 @@
 //! Asks a seed node (a node whose address this node was given) to let this node join the cluster:
 //! builds the request and interprets the answer.
 
-use disco_model::{base::ids::NodeId, command::KINDS_KNOWN, query::ManagerAddress};
+use disco_model::{base::ids::NodeId, command::FEATURE_LEVEL_MAX, query::ManagerAddress};
 use disco_pki::{JoinToken, PkiError, SignaturePurpose, TokenProof};
 use proto::{
     Channel, ChannelLimits, Message as _, Session, Spawner, TransportError, v1,
@@ -75,8 +75,7 @@ pub async fn ask(
         memory: join_request.memory,
         labels: join_request.labels.clone().into_iter().collect(),
         instance: join_request.instance.clone().unwrap_or_default(),
-        // The newest version of the Raft log's commands that this release understands.
-        commands_known: KINDS_KNOWN,
+        feature_level: FEATURE_LEVEL_MAX,
         ..Default::default()
     };
     let channel = Channel::tcp(spawner.clone(), address.to_owned(), tls, ChannelLimits::default());

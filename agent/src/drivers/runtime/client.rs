@@ -367,7 +367,7 @@ impl Client {
             match replies.recv().await {
                 Err(_) => return false,
                 // The greeting's last message says which features the runner has.
-                Ok(Reply::AllFound { has_leases, kinds_known: feature_level, .. }) => {
+                Ok(Reply::AllFound { has_leases, feature_level, .. }) => {
                     self.has_leases = has_leases;
                     self.runner_feature_level = feature_level;
                     let is_too_old = feature_level < FEATURE_LEVEL_MIN;

@@ -51,7 +51,7 @@ fn a_task_that_an_old_release_has_started_is_restarted_once_and_never_runs_twice
 
 #[test]
 fn a_runner_starts_tasks_only_if_it_is_of_0_2_0_or_later() {
-    for kinds_known in [FEATURE_LEVEL_MIN - 1, FEATURE_LEVEL_MIN] {
+    for feature_level in [FEATURE_LEVEL_MIN - 1, FEATURE_LEVEL_MIN] {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let tasks = folder.path().join("tasks");
         fs::create_dir(&tasks).expect("the disk works");
@@ -65,10 +65,10 @@ fn a_runner_starts_tasks_only_if_it_is_of_0_2_0_or_later() {
             let (mut runner, _) = listener.accept().await.expect("the daemon connects");
             let hello = frame::receive(&mut runner).await.expect("the daemon greets");
             assert!(matches!(hello, Some(Request::Hello(_))), "{hello:?}");
-            let greeting = Reply::AllFound { has_leases: true, keeps_files: true, kinds_known };
+            let greeting = Reply::AllFound { has_leases: true, keeps_files: true, feature_level };
             frame::send(&mut runner, &greeting).await.expect("the daemon reads");
 
-            if kinds_known < FEATURE_LEVEL_MIN {
+            if feature_level < FEATURE_LEVEL_MIN {
                 let (_, event) = rig.event().await;
                 let TaskEvent::NotStarted { reason } = event else { panic!("{event:?}") };
                 assert!(reason.contains(UPGRADE_WITH_REBOOT), "{reason}");

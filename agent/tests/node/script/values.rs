@@ -62,7 +62,7 @@ fn a_secret_is_part_of_a_text_in_env_and_files() {
         panic!("the file has no secret")
     };
     assert_eq!(fill(file), r#"{"pw":"x\"","auth":"Bearer x\""}"#);
-    assert_eq!(spec.kind(), 11);
+    assert_eq!(spec.feature_level(), 11);
 }
 
 #[test]

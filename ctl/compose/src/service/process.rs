@@ -125,8 +125,8 @@ fn read_command(service: &mut Service) -> Result<(), String> {
     }
 
     // If `entrypoint` has a variable's value, keep only its first word, and move its other words to
-    // the start of `command`. Deployed specs have that form, because before kind 14 only `command`
-    // could have secrets. The container runs `entrypoint` followed by `command`.
+    // the start of `command`. Deployed specs have that form, because before feature level 14 only
+    // `command` could have secrets. The container runs `entrypoint` followed by `command`.
     if let Some((position, words)) = &mut entrypoint
         && words.iter().any(Text::has_variable_values)
     {

@@ -7,7 +7,7 @@ use proto::v1;
 /// Fails if the cluster still follows the rules of a release before 0.2.0. Its nodes may be newer,
 /// because the rules change only when an upgrade is finished.
 pub fn check(status: &v1::Status) -> Result<(), Failure> {
-    if status.kinds_allowed >= FEATURE_LEVEL_MIN {
+    if status.feature_level >= FEATURE_LEVEL_MIN {
         return Ok(());
     }
     Err(Failure::negative("the cluster has not finished an upgrade to Disco 0.2.0 or later")

@@ -19,7 +19,7 @@ use crate::{
         text::plain,
     },
 };
-use disco_core::logic::kinds;
+use disco_core::logic::levels;
 use proto::{
     states::NodeState,
     v1::{self, write_request::Op},
@@ -109,7 +109,7 @@ pub(in crate::commands) async fn run(
 /// Returns the request that grows the cluster to `nodes` nodes. If the cluster's release allows it,
 /// the request names the `old` node, so that the new machine can be launched in the same zone.
 fn growth(status: &v1::Status, nodes: u32, old: &v1::Node) -> Op {
-    if status.kinds_allowed >= kinds::REPLACED_NODES {
+    if status.feature_level >= levels::REPLACED_NODES {
         Op::ScaleToReplace(v1::ScaleToReplace { nodes, node: old.id.clone() })
     } else {
         Op::Scale(v1::ScaleRequest { nodes })

@@ -11,7 +11,7 @@ use crate::{
         text::{age, counted, plain},
     },
 };
-use disco_core::logic::kinds;
+use disco_core::logic::levels;
 use proto::{
     states::{NodeState, TaskState},
     v1::{self, write_request::Op},
@@ -112,7 +112,7 @@ pub async fn restart(
     let mut before = selection::status(&mut session, service_args, false).await?;
     let node = find(&before, name_or_id)?.clone();
     let summary = plain(&format!("cannot restart on node {}", node.name));
-    if before.kinds_allowed < kinds::DEVICES {
+    if before.feature_level < levels::DEVICES {
         return Err(Failure::negative(summary)
             .because("the cluster's release is too old for `--node`")
             .hint("run `disco upgrade`"));

@@ -31,7 +31,7 @@ use crate::{
         text::plain,
     },
 };
-use disco_core::logic::kinds;
+use disco_core::logic::levels;
 use disco_model::{
     base::{codec, secret_text},
     services::{
@@ -197,7 +197,7 @@ async fn task_from_folder(
 
     // Remove the host name only if the cluster is new enough. An older leader refuses a spec that
     // differs in this way from the plan if it comes with a deploy certificate, as from a CI job.
-    if status.kinds_allowed >= kinds::RUN_HOST_NAMES {
+    if status.feature_level >= levels::RUN_HOST_NAMES {
         remove_default_host_name(&mut spec, &draft.modules, &project.short_name(service));
     }
     build_task(&session.context, service, spec, args, &draft).map(Some)

@@ -14,7 +14,7 @@ use disco_compose::{
     script::remove_prefixes,
     stored::{Findings, Manifest},
 };
-use disco_core::logic::kinds;
+use disco_core::logic::levels;
 use disco_model::{
     projects::{
         plan_line::PlannedChange,
@@ -173,17 +173,17 @@ impl Draft {
     /// Returns the options in the Compose files that the cluster would ignore because its upgrade
     /// is unfinished.
     ///
-    /// `kinds_allowed` is the cluster's feature level, a number that rises with new releases. Each
-    /// option in `ADDED_OPTIONS` has the lowest level that supports it in its field `kind`.
-    pub fn ignored_options(&self, kinds_allowed: u32) -> Vec<&'static str> {
+    /// `feature_level` is the cluster's. Each option in `ADDED_OPTIONS` has the lowest level that
+    /// supports it.
+    pub fn ignored_options(&self, feature_level: u32) -> Vec<&'static str> {
         let services = || self.modules.stacks.iter().flat_map(|stack| &stack.services);
-        let newer = ADDED_OPTIONS.iter().filter(|option| option.kind > kinds_allowed);
+        let newer = ADDED_OPTIONS.iter().filter(|option| option.feature_level > feature_level);
         let mut ignored: Vec<&str> = newer
             .map(|option| option.name)
             .filter(|name| services().any(|(_, options)| options.contains_key(*name)))
             .collect();
         let mut publics = services().filter_map(|(_, options)| options.get("public").cloned());
-        if kinds_allowed < kinds::PATH_PREFIXES && publics.any(|mut it| remove_prefixes(&mut it)) {
+        if feature_level < levels::PATH_PREFIXES && publics.any(|mut it| remove_prefixes(&mut it)) {
             ignored.push("public.prefix");
         }
         ignored

@@ -15,7 +15,7 @@ use crate::{
     project::Project,
     terminal::{message::Failure, text::plain},
 };
-use disco_core::logic::kinds;
+use disco_core::logic::levels;
 use disco_model::machines::instance::parameter::{SPOT, ZONES};
 use disco_provider::{
     AwsProvider,
@@ -30,9 +30,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// How long to wait for a leader if client.js asks for no change.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
-/// The lowest feature level (`kinds_allowed`) that supports `cpu_credits`. An older leader would
-/// launch machines without that setting.
-const CPU_CREDITS_KIND: u32 = 11;
+/// The lowest feature level that supports `cpu_credits`. An older leader would launch machines
+/// without that setting.
+const CPU_CREDITS_LEVEL: u32 = 11;
 
 /// Whether `args`, the arguments of `start_instance()` in client.js, ask for other machines than
 /// the `launch` parameters describe. An option that client.js leaves out does not count, so a
@@ -125,7 +125,7 @@ pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Fa
         project.progress.line("warning: make sure that the nodes' custom role may launch them");
     }
     let is_public = launch.contains_key(parameter::PUBLIC_ADDRESS);
-    if is_public && status.kinds_allowed < kinds::PUBLIC_ADDRESSES {
+    if is_public && status.feature_level < levels::PUBLIC_ADDRESSES {
         project.progress.line(
             "warning: machines in this subnet need public addresses to reach AWS, which the \
              cluster's release does not request; finish `disco upgrade`, and then run `disco \
@@ -195,8 +195,7 @@ fn check_supports_cpu_credits(
     args: &Value,
     status: &v1::Status,
 ) -> Result<(), Failure> {
-    // `kinds_allowed` is the cluster's feature level, which rises when an upgrade is finished.
-    if changes_credits(launch, args) && status.kinds_allowed < CPU_CREDITS_KIND {
+    if changes_credits(launch, args) && status.feature_level < CPU_CREDITS_LEVEL {
         return Err(Failure::negative("the cluster's release does not support `cpu_credits`")
             .hint("run `disco upgrade` first, and finish the upgrade"));
     }

@@ -1,4 +1,4 @@
-//! How long backups stay until an upgrade to kind 8 is finished.
+//! How long backups stay until an upgrade to feature level 8 is finished.
 
 use crate::logic::state::State;
 use disco_model::{

@@ -1,11 +1,11 @@
-//! Stores events and refusals in the wording of earlier releases until kind 9 is allowed.
+//! Stores events and refusals in the wording of earlier releases until feature level 9 is allowed.
 //!
-//! Before kind 8, these sentences count in the state's digest, so all members must store the same
-//! ones. That concerns 69c97c8 and f15b0fb3. The digest of 4d8bea39 (kind 8) omits sentences, but a
-//! replay of its log must still produce the same events.
+//! Before feature level 8, these sentences count in the state's digest, so all members must store
+//! the same ones. That concerns 69c97c8 and f15b0fb3. The digest of 4d8bea39 (feature level 8)
+//! omits sentences, but a replay of its log must still produce the same events.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{CommandOutcome, State},
 };
 
@@ -72,7 +72,7 @@ const FORMER: [(&str, &str); 25] = [
 
 impl State {
     pub(in crate::logic) fn stored_sentence(&self, sentence: &str) -> String {
-        if self.allows(kinds::USUAL_WORDS) {
+        if self.allows(levels::USUAL_WORDS) {
             return sentence.to_owned();
         }
         FORMER.iter().fold(sentence.to_owned(), |sentence, (now, then)| sentence.replace(now, then))
@@ -94,9 +94,9 @@ mod tests {
     #[test]
     fn a_sentence_keeps_its_former_words_until_the_upgrade_is_finished() {
         let mut state = State::without_nodes();
-        state.kinds_allowed = Some(kinds::USUAL_WORDS - 1);
+        state.feature_level = Some(levels::USUAL_WORDS - 1);
         assert_eq!(state.stored_sentence("2 of 3 replicas run"), "2 of 3 copies run");
-        state.kinds_allowed = Some(kinds::USUAL_WORDS);
+        state.feature_level = Some(levels::USUAL_WORDS);
         assert_eq!(state.stored_sentence("2 of 3 replicas run"), "2 of 3 replicas run");
     }
 }

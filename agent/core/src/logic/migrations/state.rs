@@ -1,7 +1,7 @@
 //! Keeps the state as earlier releases compute it until the upgrade is finished, and converts it
 //! then.
 
-use crate::logic::{kinds, state::State, token};
+use crate::logic::{levels, state::State, token};
 use disco_model::{
     base::limits::ADMIN_CERTIFICATE_TTL_MS,
     cluster::{admin::Admins, node::Role},
@@ -10,12 +10,12 @@ use std::collections::BTreeSet;
 
 impl State {
     /// Events and refusals are part of the state, so all members must write the same text. Returns
-    /// the new wording `text` once command kind 7 is allowed. Until then, returns `before`, the
-    /// wording of earlier releases.
+    /// the new wording `text` once command feature level 7 is allowed. Until then, returns
+    /// `before`, the wording of earlier releases.
     ///
     /// For 69c97c8.
     pub(in crate::logic) fn reworded(&self, text: String, before: String) -> String {
-        if self.allows(kinds::NEW_WORDING) { text } else { before }
+        if self.allows(levels::NEW_WORDING) { text } else { before }
     }
 
     /// Creates the list of administrators in a cluster that issued their certificates before it had
@@ -24,7 +24,7 @@ impl State {
     /// For 69c97c8.
     pub(in crate::logic) fn list_admins(&mut self) {
         let unlisted_until_ms = self.stamp_ms + ADMIN_CERTIFICATE_TTL_MS;
-        if self.allows(kinds::ADMIN_LIST) && self.admins.is_none() {
+        if self.allows(levels::ADMIN_LIST) && self.admins.is_none() {
             self.admins = Some(Admins { unlisted_until_ms, ..Admins::default() });
         }
     }
@@ -34,7 +34,7 @@ impl State {
     ///
     /// For 69c97c8.
     pub(in crate::logic) fn keep_only_keys_of_tokens(&mut self) {
-        if !self.allows(kinds::TOKEN_KEYS) {
+        if !self.allows(levels::TOKEN_KEYS) {
             return;
         }
         for record in self.tokens.values_mut().filter(|record| record.key.is_none()) {
@@ -45,10 +45,10 @@ impl State {
         }
     }
 
-    /// Called when the command kind `kinds::DESCRIPTIONS` becomes allowed. Earlier releases did not
-    /// record which labels a token allows, so each worker is restricted to the labels that it has
-    /// now. Nodes with a manager's token are not restricted. They can get the cluster's keys, so a
-    /// restriction would not protect anything.
+    /// Called when the command kind `levels::DESCRIPTIONS` becomes allowed. Earlier releases did
+    /// not record which labels a token allows, so each worker is restricted to the labels that it
+    /// has now. Nodes with a manager's token are not restricted. They can get the cluster's keys,
+    /// so a restriction would not protect anything.
     ///
     /// For 69c97c8.
     pub(in crate::logic) fn limit_labels(&mut self) {
@@ -63,9 +63,9 @@ impl State {
         }
     }
 
-    /// Marks the volumes that were made before `kinds::FILLED_VOLUMES`.
-    /// In doubt a volume counts as filled, because a service that waits does less harm than one
-    /// that starts empty. Only a volume whose tasks all still wait for their first start is new.
+    /// Marks the volumes that were made before `levels::FILLED_VOLUMES`. In doubt a volume counts
+    /// as filled, because a service that waits does less harm than one that starts empty. Only a
+    /// volume whose tasks all still wait for their first start is new.
     ///
     /// For f15b0fb3.
     pub(in crate::logic) fn mark_older_volumes(&mut self) {

@@ -23,7 +23,7 @@ pub use cluster::{
     memory_problems::notes as memory_notes,
     reachability::{ConnectAttempt, Reachability},
     unreachable_nodes::unreachable,
-    upgrade::{common_log_version, log_version_to_allow},
+    upgrade::{common_feature_level, feature_level_to_allow},
     voters::{can_change_role, has_no_successor},
 };
 pub use loss::{forecast::forecasts, obstacles::warnings as failover_warnings};

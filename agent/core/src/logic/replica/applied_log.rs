@@ -66,7 +66,7 @@ impl AppliedLog {
         // After an upgrade, the new binary must not write a snapshot until the upgrade is
         // confirmed: a wrong snapshot would survive a rollback. If the log grows too long, the node
         // stops instead.
-        let is_upgrade_unconfirmed = config.rollback_log_version.is_some();
+        let is_upgrade_unconfirmed = config.rollback_feature_level.is_some();
         if is_upgrade_unconfirmed {
             if consensus.log_bytes() > UNCONFIRMED_LOG_BYTES_MAX {
                 outbox.stop_with_error(

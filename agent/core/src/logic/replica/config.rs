@@ -20,7 +20,7 @@ use disco_model::{
         node::{OnStop, TaskUsers},
         token::TokenRecord,
     },
-    command::{KINDS_KNOWN, Proposal},
+    command::{FEATURE_LEVEL_MAX, Proposal},
     io::Keyring,
     network::certificate::CertificateAuthority,
     projects::deploy::DeploySource,
@@ -76,9 +76,9 @@ pub struct Config {
     /// It also writes no snapshot, because a wrong snapshot would survive a rollback to the
     /// previous program.
     ///
-    /// The value is the newest kind of command that the previous program understands. This node
-    /// does not claim to understand any newer kind, because the previous program may run again.
-    pub rollback_log_version: Option<u32>,
+    /// The value is the newest feature level that the previous program understands. This node does
+    /// not claim to understand any newer level, because the previous program may run again.
+    pub rollback_feature_level: Option<u32>,
     pub task_users: TaskUsers,
     /// The kernel's memory controller is off.
     pub lacks_memory_controller: bool,
@@ -110,32 +110,32 @@ type SignDeploy = fn(
 /// wrongly.
 #[derive(Clone, Copy, Debug)]
 pub struct BuildFeatures {
-    /// The newest kind of command that this build understands.
-    pub newest_log_version: u32,
+    /// The newest feature level that this build understands.
+    pub feature_level: u32,
     /// Like `State::apply`. The numbers are the log entry's index and term.
     pub apply: fn(&mut State, u64, u64, Proposal) -> (u64, CommandOutcome),
 }
 
 impl Default for BuildFeatures {
     fn default() -> BuildFeatures {
-        BuildFeatures { newest_log_version: KINDS_KNOWN, apply: State::apply }
+        BuildFeatures { feature_level: FEATURE_LEVEL_MAX, apply: State::apply }
     }
 }
 
 impl Config {
-    /// The newest kind of command that this node can always read, even after a rollback to the
+    /// The newest feature level that this node can always read, even after a rollback to the
     /// previous program.
-    pub(super) fn reported_log_version(&self) -> u32 {
-        self.rollback_log_version.unwrap_or(u32::MAX).min(self.build.newest_log_version)
+    pub(super) fn reported_feature_level(&self) -> u32 {
+        self.rollback_feature_level.unwrap_or(u32::MAX).min(self.build.feature_level)
     }
 }
 
 impl BuildFeatures {
     /// # Errors
-    /// The bytes are malformed, or the command is of a newer kind.
+    /// The bytes are malformed, or the command needs a higher feature level.
     pub(super) fn read(&self, bytes: &[u8]) -> Result<Proposal, DecodeError> {
         let proposal: Proposal = codec::decode(bytes)?;
-        if proposal.command.kind() > self.newest_log_version {
+        if proposal.command.feature_level() > self.feature_level {
             Err(DecodeError::Malformed)
         } else {
             Ok(proposal)

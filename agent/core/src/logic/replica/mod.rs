@@ -708,6 +708,6 @@ fn as_joiner(config: &Config) -> JoiningNode {
         memory: config.memory,
         labels: config.labels.clone(),
         instance: config.instance.clone(),
-        newest_known_kind: config.reported_log_version(),
+        feature_level: config.reported_feature_level(),
     }
 }

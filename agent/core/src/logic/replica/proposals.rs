@@ -5,7 +5,7 @@ use super::{
     cluster::{own_seat::LocalRaft, time::ClockTracker},
 };
 use crate::logic::{
-    kinds,
+    levels,
     raft::NotProposed,
     state::{State, into_pieces},
 };
@@ -59,14 +59,14 @@ impl Replica {
     ) -> Result<(u64, u64), ProposeError> {
         // `disco node restore` must also work during an upgrade, where it is a plain restore.
         if let Command::Volume(VolumeChange::FromCopy { is_failover, .. }) = &mut command
-            && !self.state.all_members_support(kinds::STACK_FAILOVER)
+            && !self.state.all_members_support(levels::STACK_FAILOVER)
         {
             *is_failover = None;
         }
 
-        let kind = command.kind();
-        let finishes_upgrade = matches!(command, Command::KindsAllow(_));
-        if kind > self.state.kinds_allowed() && !finishes_upgrade {
+        let level = command.feature_level();
+        let finishes_upgrade = matches!(command, Command::FeatureLevelRaise(_));
+        if level > self.state.feature_level() && !finishes_upgrade {
             return Err(ProposeError::NotYet);
         }
         // Check only members. Other nodes do not read the log, and become members only once they
@@ -74,7 +74,7 @@ impl Replica {
         let in_group =
             |member| self.raft.consensus().is_some_and(|raft| raft.membership().contains(member));
         let cannot_read =
-            |node: &&NodeRecord| node.newest_known_kind < kind && node.member.is_some_and(in_group);
+            |node: &&NodeRecord| node.feature_level < level && node.member.is_some_and(in_group);
         if let Some(outdated_node) = self.state.nodes.values().find(cannot_read) {
             return Err(ProposeError::TooOld(outdated_node.name.clone()));
         }
@@ -100,7 +100,7 @@ impl Replica {
         let author = self.state.author_of(sender);
         let size = self.config.piece_bytes;
         let is_split = may_be_cut(&command)
-            && self.state.allows(kinds::CAPACITY)
+            && self.state.allows(levels::CAPACITY)
             && codec::encoded_len(&command) > size;
         let commands = if is_split { into_pieces(&command, size) } else { vec![command] };
         let entries: Vec<_> = commands
@@ -129,7 +129,7 @@ impl Replica {
     /// clients.
     pub(super) fn can_remember_client(&self, client: u64) -> bool {
         let clients = &self.state.clients;
-        !self.state.allows(kinds::ANSWERS_BY_AGE)
+        !self.state.allows(levels::ANSWERS_BY_AGE)
             || clients.knows(client)
             || clients.len() + self.pending.writes.len() < self.config.clients_max
     }
@@ -146,7 +146,7 @@ pub(super) fn forget_clients(
 ) -> Option<Command> {
     let clients = &state.clients;
     // The command may be used only once the whole cluster runs a release that knows it.
-    let is_command_supported = state.allows(kinds::ANSWERS_BY_AGE);
+    let is_command_supported = state.allows(levels::ANSWERS_BY_AGE);
     if !is_command_supported || clients.len() < config.clients_max / 2 {
         return None;
     }

@@ -131,7 +131,7 @@ impl ReportRateLimits {
 
 /// How a node's report differs from the node's record in the state, and from the Raft group.
 struct ReportComparison {
-    /// The node's address, CPUs, memory or supported log version have changed enough to matter.
+    /// The node's address, CPUs, memory or feature level have changed enough to matter.
     is_record_outdated: bool,
     has_recorded_address: bool,
     /// The node claims this member id, but the state does not assign it to the node.
@@ -248,14 +248,13 @@ impl Replica {
         // The node was a Raft member, but no longer reports a member id.
         let has_dropped_member_id = node.has_joined_raft && report.member.is_none();
         Ok(ReportComparison {
-            // Compare the address, the resources and the newest supported version of the log
-            // format.
+            // Compare the address, the resources and the feature level.
             is_record_outdated: is_outdated(
                 node,
                 &report.address,
                 report.cpus,
                 report.memory,
-                report.newest_known_kind,
+                report.feature_level,
             ),
             has_recorded_address: report.address == node.address,
             // The node claims a member id that the state does not assign to it.
@@ -505,7 +504,7 @@ impl Replica {
 
     /// Queues log commands for whatever a node reports that the state does not contain yet. The
     /// leader's reconciliation loop then proposes them. `is_record_outdated` says that the node's
-    /// address, CPUs, memory or supported log version differ from its record.
+    /// address, CPUs, memory or feature level differ from its record.
     fn record_news(&mut self, report: NodeReport, is_record_outdated: bool) {
         // Record a reboot of the machine first, because it explains why tasks have ended.
         if let Some(command) = self.state.boot_change(report.node, report.machine_boot) {
@@ -536,15 +535,8 @@ impl Replica {
             self.propose_soon(command);
         }
         if is_record_outdated {
-            let NodeReport { node, address, cpus, memory, newest_known_kind, .. } = report;
-            self.propose_soon(Command::NodeUpdate {
-                node,
-                address,
-                cpus,
-                memory,
-                // The newest version of the log format that the node can read.
-                commands_known: newest_known_kind,
-            });
+            let NodeReport { node, address, cpus, memory, feature_level, .. } = report;
+            self.propose_soon(Command::NodeUpdate { node, address, cpus, memory, feature_level });
         }
     }
 }
@@ -586,7 +578,7 @@ mod tests {
             address: "10.0.0.1:5080".into(),
             cpus: 1,
             memory,
-            commands_known: 6,
+            feature_level: 6,
         }
     }
 

@@ -11,7 +11,7 @@ use super::{
     },
 };
 use crate::logic::{
-    kinds, plan,
+    levels, plan,
     plan::UnplacedReplicas,
     state::{Assessor, SecretRecord, State},
 };
@@ -300,7 +300,7 @@ impl Replica {
                 .chain(self.state.tasks.values().filter_map(|task| task.stop_timeout_ms))
                 .max()
                 .unwrap_or(0),
-            kinds_allowed: self.state.kinds_allowed(),
+            feature_level: self.state.feature_level(),
             running_backups: self.copying(),
             projects: projects(&self.state),
             wrong_clocks: self.time.wrong_clocks(
@@ -376,7 +376,7 @@ fn member_view(state: &State, raft: &LocalRaft, applied: &AppliedLog) -> MemberV
         checked: applied.checked(),
         // The newest version of log commands that the cluster may use. Finishing an upgrade raises
         // it.
-        kinds_allowed: state.kinds_allowed(),
+        feature_level: state.feature_level(),
     }
 }
 
@@ -495,7 +495,7 @@ fn services<'a>(state: &'a State) -> Vec<ServiceView> {
 /// what the leader has observed about the nodes, or `None` on any other node.
 fn volumes(state: &State, input: Option<&plan::PlanInput>) -> Vec<VolumeView> {
     // Backups outlive their volume only once the whole cluster runs a release that supports it.
-    let backups_outlive_volumes = state.allows(kinds::HISTORY);
+    let backups_outlive_volumes = state.allows(levels::HISTORY);
     let users = state.users_by_volume();
     let view = |(name, record): (&str, &VolumeRecord)| {
         let backup_repositories = state.repositories_of(record.number);

@@ -2,10 +2,10 @@
 //! state and the log entry. A refused command has no effect of its own.
 //!
 //! All managers must compute the same state, so a new rule stays off until the whole cluster is
-//! upgraded. `allows(kinds::X)` tests whether the cluster has reached the *feature level* X.
+//! upgraded. `allows(levels::X)` tests whether the cluster has reached the *feature level* X.
 
 use super::{State, events::bounded};
-use crate::logic::kinds;
+use crate::logic::levels;
 use disco_model::{
     base::{
         ids::{MemberId, NodeId, RequestId},
@@ -111,9 +111,9 @@ impl State {
     /// Stores the `outcome` of the request `id`, so that a retry gets the same answer.
     fn remember_answer(&mut self, id: RequestId, index: u64, outcome: &CommandOutcome) {
         // In early releases, a new client displaces another one if the table of answers is full.
-        let evicts_when_full = !self.allows(kinds::ANSWERS_BY_AGE);
+        let evicts_when_full = !self.allows(levels::ANSWERS_BY_AGE);
         // Newer releases store a refusal as its code and fields, instead of its message.
-        let keeps_reasons = self.allows(kinds::CODES);
+        let keeps_reasons = self.allows(levels::CODES);
         let stored = self.stored_outcome(outcome);
         self.clients.remember(id, index, &stored, evicts_when_full, keeps_reasons);
     }
@@ -132,7 +132,7 @@ impl State {
             return Some((index, CommandOutcome::refused("stale", message)));
         }
         // If the answer could not be stored, a later retry would run the command again.
-        if self.allows(kinds::ANSWERS_BY_AGE) && !self.clients.has_room_for(id.client) {
+        if self.allows(levels::ANSWERS_BY_AGE) && !self.clients.has_room_for(id.client) {
             let message = "too many clients wrote within the last minute; try again";
             return Some((index, CommandOutcome::refused(BUSY, message.into())));
         }
@@ -199,7 +199,7 @@ impl State {
     /// Unlike `apply`, this does not detect retries, and does not update derived data such as
     /// addresses.
     pub(super) fn carry_out(&mut self, index: u64, command: Command) -> CommandOutcome {
-        self.kinds_in_use = self.kinds_in_use.max(command.kind());
+        self.feature_level_in_use = self.feature_level_in_use.max(command.feature_level());
 
         let first_project = &ProjectName::FIRST;
         match command {
@@ -239,8 +239,8 @@ impl State {
             Command::InstanceSet { id, desired } => self.instance_set(&id, desired),
             Command::Destroy => self.destroy(),
             Command::Join { credential, node } => self.join(&credential, *node),
-            Command::NodeUpdate { node, address, cpus, memory, commands_known } => {
-                self.node_update(node, address, cpus, memory, commands_known)
+            Command::NodeUpdate { node, address, cpus, memory, feature_level } => {
+                self.node_update(node, address, cpus, memory, feature_level)
             }
             Command::NodeDescribe { node, name, labels } => {
                 self.set_node_name_and_labels(node, &name, &labels)
@@ -300,7 +300,7 @@ impl State {
             Command::TaskStop(number) => self.task_stop(number),
             Command::TaskForget(number) => self.task_forget(number),
             Command::TaskSeen { node, tasks } => self.record_task_reports(node, tasks),
-            Command::KindsAllow(kinds) => self.finish_upgrade(kinds),
+            Command::FeatureLevelRaise(level) => self.finish_upgrade(level),
             Command::Volume(change) => self.change_volume(change),
             Command::Certificate(change) => self.change_certificate(change),
             Command::DnsName { name, is_set } => self.dns_names_change(name, is_set),
@@ -378,7 +378,7 @@ impl State {
     /// Finishes an upgrade by raising the cluster's feature level to `new_level`, after which older
     /// releases can no longer run in the cluster. Also converts the records that they wrote.
     fn finish_upgrade(&mut self, new_level: u32) -> CommandOutcome {
-        if new_level > self.kinds_allowed() {
+        if new_level > self.feature_level() {
             self.raise_feature_level(new_level);
             self.event(
                 "cluster.upgraded",
@@ -636,7 +636,7 @@ impl State {
         node.address = address;
         node.cpus = cpus;
         node.memory = memory;
-        node.newest_known_kind = feature_level;
+        node.feature_level = feature_level;
         CommandOutcome::Done
     }
 

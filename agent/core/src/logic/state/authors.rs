@@ -6,7 +6,7 @@
 //! then.
 
 use super::{State, apply::CommandOutcome, services::halts::services_stopped_by};
-use crate::logic::kinds;
+use crate::logic::levels;
 use disco_model::{
     cluster::admin::PublicKey, command::Command, projects::project::ProjectName,
     topic::CommandTopic,
@@ -17,7 +17,7 @@ impl State {
     /// entry. Returns `None` for any other sender, or while the log cannot hold authors yet.
     pub(crate) fn author_of(&self, sender: Option<&PublicKey>) -> Option<String> {
         let admin = self.admins.as_ref()?.find(sender?)?;
-        self.all_members_support(kinds::EVENT_AUTHORS).then(|| admin.name.clone())
+        self.all_members_support(levels::EVENT_AUTHORS).then(|| admin.name.clone())
     }
 
     /// Runs a command, and names `author`, the administrator who sent it, in the events that it
@@ -46,7 +46,8 @@ impl State {
 
         let outcome = self.carry_out(index, command);
         // All managers must agree, so no authors are stored until they all run a release that can.
-        if !self.allows(kinds::EVENT_AUTHORS) || matches!(outcome, CommandOutcome::Refused { .. }) {
+        if !self.allows(levels::EVENT_AUTHORS) || matches!(outcome, CommandOutcome::Refused { .. })
+        {
             return outcome;
         }
 

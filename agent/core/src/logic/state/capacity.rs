@@ -2,7 +2,7 @@
 //! limit rises only when an upgrade is finished.
 
 use super::State;
-use crate::logic::kinds;
+use crate::logic::levels;
 use disco_model::base::limits;
 
 /// The limits in effect. `NOW` shows which constant in `limits` each field corresponds to.
@@ -100,9 +100,9 @@ impl State {
             self.devices().next().is_some()
                 || self.volumes().any(|(_, volume)| volume.removed_device.is_some())
         };
-        if self.allows(kinds::DEVICES) && is_fleet() {
+        if self.allows(levels::DEVICES) && is_fleet() {
             &FLEET
-        } else if self.allows(kinds::CAPACITY) {
+        } else if self.allows(levels::CAPACITY) {
             &NOW
         } else {
             &BEFORE
@@ -112,6 +112,6 @@ impl State {
     /// Returns the advice to append to an error about a limit. It is empty while earlier releases
     /// may be running, because they give no advice and compare the texts of refusals.
     pub(super) fn way_out(&self, words: &str) -> String {
-        if self.allows(kinds::CAPACITY) { format!("; {words}") } else { String::new() }
+        if self.allows(levels::CAPACITY) { format!("; {words}") } else { String::new() }
     }
 }

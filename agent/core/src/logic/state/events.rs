@@ -6,7 +6,7 @@
 // The manual has the rules for users: docs/reference/monitoring.md#events.
 
 use super::State;
-use crate::logic::kinds;
+use crate::logic::levels;
 use disco_model::{
     base::{
         ids::MemberId,
@@ -20,7 +20,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 impl State {
     pub(crate) fn voters_changed(&mut self, voters: &[MemberId]) {
-        if self.allows(kinds::MANAGER_EVENTS) {
+        if self.allows(levels::MANAGER_EVENTS) {
             let names: Vec<&str> = voters
                 .iter()
                 .filter_map(|seat| Some(self.node_of_member(*seat)?.name.as_str()))
@@ -36,7 +36,7 @@ impl State {
     /// Adds the event with which an update of the service `name` begins.
     pub(super) fn update_event(&mut self, kind: UpdateKind, name: &str, text: &str) {
         self.event("service.updated", name, text);
-        if self.allows(kinds::DEPLOY_RECORDS)
+        if self.allows(levels::DEPLOY_RECORDS)
             && let Some(event) = self.events.back_mut()
         {
             event.begins = Some(kind);
@@ -64,13 +64,13 @@ impl State {
 
         // Make space before adding the event, because pushing to a full `VecDeque` would double its
         // memory. Older releases keep no history, and just drop the oldest event.
-        if self.allows(kinds::OLDER_EVENTS) {
+        if self.allows(levels::OLDER_EVENTS) {
             self.thin_out_events();
         } else if self.events.len() >= EVENTS_KEPT {
             self.events.pop_front();
         }
 
-        let importance = if self.allows(kinds::OLDER_EVENTS) {
+        let importance = if self.allows(levels::OLDER_EVENTS) {
             let is_routine = || self.is_coming_or_going(name, &subject);
             importance
                 .or(default_importance(name, &subject))

@@ -56,7 +56,7 @@ pub(crate) use volumes::{
     update_copies::{TurnBackup, UpdateBackupPlan},
 };
 
-use crate::logic::kinds;
+use crate::logic::levels;
 use disco_model::{
     base::{
         codec,
@@ -72,7 +72,7 @@ use disco_model::{
         settings::Settings,
         token::TokenRecord,
     },
-    command::{JoiningNode, KINDS_BEFORE_CEILING, KINDS_KNOWN},
+    command::{FEATURE_LEVEL_IMPLICIT, FEATURE_LEVEL_MAX, JoiningNode},
     event::Event,
     machines::instance::{InstanceDesired, InstanceRecord, InstanceState},
     network::certificate::Certificates,
@@ -101,7 +101,7 @@ pub struct State {
     /// How many nodes the cluster should have.
     #[n(5)]
     pub desired_nodes: u32,
-    /// The node that autoscaling is draining in order to terminate its machine (kind 8).
+    /// The node that autoscaling is draining in order to terminate its machine (feature level 8).
     #[n(74)]
     pub retiring: Option<NodeId>,
     #[n(6)]
@@ -136,9 +136,10 @@ pub struct State {
     /// The cluster is being destroyed: nothing is launched or repaired any more.
     #[n(19)]
     pub destroying: bool,
-    /// Newest kind of command in the log: only nodes that understand it may become members.
+    /// The highest feature level of a command in the log: only nodes that understand it may become
+    /// members.
     #[n(20)]
-    pub kinds_in_use: u32,
+    pub feature_level_in_use: u32,
     // Do not use 21: it belonged to a field that was removed.
     #[n(22)]
     #[cbor(default)]
@@ -168,72 +169,79 @@ pub struct State {
     #[n(27)]
     #[cbor(default)]
     pub launch: BTreeMap<String, String>,
-    /// The newest kind of command that may enter the log; `None` in clusters that were created
-    /// before this limit existed. Raising this limit is the last step of an upgrade, because older
-    /// builds cannot read the newly allowed commands.
+    /// The highest feature level of a command that may enter the log; `None` in clusters that were
+    /// created before this limit existed. Raising this limit is the last step of an upgrade,
+    /// because older builds cannot read the newly allowed commands.
     #[n(30)]
-    pub kinds_allowed: Option<u32>,
-    /// The administrators; `None` until kind 6 is allowed.
+    pub feature_level: Option<u32>,
+    /// The administrators; `None` until feature level 6 is allowed.
     #[n(43)]
     pub admins: Option<Admins>,
-    /// All projects except the first one (kind 6); `None` if there are no others.
+    /// All projects except the first one (feature level 6); `None` if there are no others.
     #[n(46)]
     pub projects: Option<BTreeMap<ProjectName, ProjectRecord>>,
-    /// The Unix users that services run as; `None` until kind 7 is allowed.
+    /// The Unix users that services run as; `None` until feature level 7 is allowed.
     #[n(47)]
     pub users: Option<ServiceUsers>,
-    /// `None` until the first volume is created (kind 7).
+    /// `None` until the first volume is created (feature level 7).
     #[n(60)]
     pub volumes: Option<Volumes>,
-    /// The secrets of all projects (kind 7); `None` if there are none.
+    /// The secrets of all projects (feature level 7); `None` if there are none.
     #[n(61)]
     pub secrets: Option<BTreeMap<SecretName, SecretRecord>>,
-    /// The images that users have pushed, by their full names (kind 7); `None` if there are none.
+    /// The images that users have pushed, by their full names (feature level 7); `None` if there
+    /// are none.
     #[n(62)]
     pub images: Option<BTreeMap<String, PushedImage>>,
-    /// The open problems that were posted to the address in `settings.notify` (kind 7). `None`:
-    /// nothing was posted there yet.
+    /// The open problems that were posted to the address in `settings.notify` (feature level 7).
+    /// `None`: nothing was posted there yet.
     #[n(63)]
     pub noticed: Option<PostedProblems>,
-    /// The certificates of public names (kind 7); `None` until the first one is needed.
+    /// The certificates of public names (feature level 7); `None` until the first one is needed.
     #[n(64)]
     pub certificates: Option<Certificates>,
-    /// The public names whose DNS records the cluster has set (kind 7); `None` until the first one.
+    /// The public names whose DNS records the cluster has set (feature level 7); `None` until the
+    /// first one.
     #[n(65)]
     pub dns_names: Option<BTreeSet<String>>,
-    /// The backup from which the cluster was restored (kind 7); `None` if it was not restored.
+    /// The backup from which the cluster was restored (feature level 7); `None` if it was not
+    /// restored.
     #[n(66)]
     pub origin: Option<RestoreOrigin>,
-    /// The beginning of a command whose last piece is still to come (kind 8).
+    /// The beginning of a command whose last piece is still to come (feature level 8).
     #[n(67)]
     pub pieces: Option<minicbor::bytes::ByteVec>,
-    /// The history of leaders, for detecting a forked log. `None` until the first election at kind
-    /// 8.
+    /// The history of leaders, for detecting a forked log. `None` until the first election at
+    /// feature level 8.
     #[n(68)]
     pub lineage: Option<LeaderHistory>,
-    /// For each lost node, `next_member` at the time of its loss (kind 8); `None` if there is none.
+    /// For each lost node, `next_member` at the time of its loss (feature level 8); `None` if there
+    /// is none.
     #[n(69)]
     pub lost_before: Option<BTreeMap<NodeId, u64>>,
-    /// The network addresses of nodes, services and tasks. `None` until kind 8 is allowed.
+    /// The network addresses of nodes, services and tasks. `None` until feature level 8 is allowed.
     #[n(70)]
     pub addresses: Option<Box<AddressBook>>,
-    /// `Some(true)`: the cluster is a drill (kind 10).
+    /// `Some(true)`: the cluster is a drill (feature level 10).
     #[n(75)]
     pub drill: Option<bool>,
-    /// `Some(true)`: the cluster was made at kind 11 or later; see `BuildOptions::user_namespace`.
+    /// `Some(true)`: the cluster was made at feature level 11 or later; see
+    /// `BuildOptions::user_namespace`.
     #[n(76)]
     pub isolates_builds: Option<bool>,
     /// The last `ModuleSet::variables` of each removed project that still has secrets. It tells the
-    /// next apply which values to keep if its folder lacks them (kind 12).
+    /// next apply which values to keep if its folder lacks them (feature level 12).
     #[n(77)]
     pub kept_manifests: Option<BTreeMap<ProjectName, String>>,
-    /// The node that a user is replacing, until the number of nodes is set again (kind 13).
+    /// The node that a user is replacing, until the number of nodes is set again (feature level
+    /// 13).
     #[n(83)]
     pub replaced_node: Option<NodeId>,
-    /// The programs that devices must run (kind 14); `None` until the first `disco upgrade`.
+    /// The programs that devices must run (feature level 14); `None` until the first `disco
+    /// upgrade`.
     #[n(95)]
     pub device_release: Option<Box<disco_model::cluster::device_release::DeviceRelease>>,
-    /// The fleet key, with which devices check a new CA or cluster (kind 14).
+    /// The fleet key, with which devices check a new CA or cluster (feature level 14).
     #[n(140)]
     pub fleet: Option<Box<disco_model::cluster::fleet::FleetRecord>>,
 }
@@ -257,9 +265,9 @@ impl State {
         node: JoiningNode,
         stamp_ms: u64,
     ) -> State {
-        // A new cluster uses the newest version of the log format that its first node knows.
-        let log_format = node.newest_known_kind;
-        let defaults = State::empty_with_log_format(log_format);
+        // A new cluster has the feature level of its first node.
+        let level = node.feature_level;
+        let defaults = State::empty_at_level(level);
         let mut state = State { cluster, name, ca, stamp_ms, ..defaults };
 
         // A machine's record is keyed by the operation that launched the machine. The first one was
@@ -294,12 +302,11 @@ impl State {
         state
     }
 
-    /// Returns the initial state of a new cluster whose log uses the format version `log_format`.
-    /// Fields that a release with this format would not know stay unset.
-    fn empty_with_log_format(log_format: u32) -> State {
-        // In the names below, "kinds" means a format version. Early releases stored neither an
-        // upper limit (ceiling) for the format nor a list of admins.
-        let is_newer_than_oldest_releases = log_format > KINDS_BEFORE_CEILING;
+    /// Returns the initial state of a new cluster with this feature level. Fields that a release
+    /// with this level would not know stay unset.
+    fn empty_at_level(level: u32) -> State {
+        // Early releases stored neither a feature level nor a list of admins.
+        let is_newer_than_oldest_releases = level > FEATURE_LEVEL_IMPLICIT;
         State {
             // The first node is Raft member 1.
             next_member: 2,
@@ -307,19 +314,21 @@ impl State {
             next_ordinal: 1,
             next_event: 1,
             desired_nodes: 1,
-            // The newest format that the log contains so far. Every Raft member must understand it.
-            kinds_in_use: log_format,
-            // The newest format that may be written to the log. Only an upgrade raises it.
-            kinds_allowed: is_newer_than_oldest_releases.then_some(log_format),
+            feature_level_in_use: level,
+            feature_level: is_newer_than_oldest_releases.then_some(level),
             admins: is_newer_than_oldest_releases.then(Admins::default),
-            isolates_builds: (log_format >= kinds::ISOLATED_BUILDS).then_some(true),
+            isolates_builds: (level >= levels::ISOLATED_BUILDS).then_some(true),
             ..State::default()
         }
     }
 
     /// An empty state with the rules of this release.
     pub(in crate::logic) fn without_nodes() -> State {
-        State { kinds_in_use: KINDS_KNOWN, kinds_allowed: Some(KINDS_KNOWN), ..State::default() }
+        State {
+            feature_level_in_use: FEATURE_LEVEL_MAX,
+            feature_level: Some(FEATURE_LEVEL_MAX),
+            ..State::default()
+        }
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -337,23 +346,24 @@ impl State {
 
     /// Returns a hash of the state, which managers use to compare their states.
     pub fn digest(&self) -> u64 {
-        if self.allows(kinds::CODES) {
+        if self.allows(levels::CODES) {
             self.digest_without_messages()
         } else {
             codec::fingerprint(&self.encode())
         }
     }
 
-    /// The newest kind whose commands, fields and behaviour may be used: see `Command::kind`.
-    pub fn kinds_allowed(&self) -> u32 {
-        self.kinds_allowed.unwrap_or(KINDS_BEFORE_CEILING)
+    /// The cluster's feature level: the highest one whose commands, fields and behaviour may be
+    /// used. See `Command::feature_level`.
+    pub fn feature_level(&self) -> u32 {
+        self.feature_level.unwrap_or(FEATURE_LEVEL_IMPLICIT)
     }
 
-    /// Whether the behaviour that was introduced with `kind` is in force. Members with different
-    /// builds must apply an entry identically, so `apply` keeps its earlier behaviour until an
-    /// upgrade is finished.
-    pub fn allows(&self, kind: u32) -> bool {
-        kind <= self.kinds_allowed()
+    /// Whether the behaviour that was introduced at the feature level `level` is in force. Members
+    /// with different builds must apply an entry identically, so `apply` keeps its earlier
+    /// behaviour until an upgrade is finished.
+    pub fn allows(&self, level: u32) -> bool {
+        level <= self.feature_level()
     }
 
     pub fn node_of_member(&self, member: MemberId) -> Option<&NodeRecord> {

@@ -14,7 +14,7 @@ use disco_model::{
         admin::{AdminScope, Admins, CertificateRequester, NotAdmitted, PublicKey},
         authority::RotationStage,
     },
-    command::{Command, JoiningNode, KINDS_KNOWN, Proposal},
+    command::{Command, FEATURE_LEVEL_MAX, JoiningNode, Proposal},
 };
 
 const SOCKET: CertificateRequester = CertificateRequester::Socket(NodeId(1));
@@ -40,7 +40,7 @@ impl Log {
             memory: 1,
             labels: Default::default(),
             instance: None,
-            newest_known_kind: KINDS_KNOWN,
+            feature_level: FEATURE_LEVEL_MAX,
         };
         Log {
             state: State::genesis(ClusterId(1), "c".into(), vec![9], first, 1_000),
@@ -217,7 +217,7 @@ fn the_list_is_limited_and_forgets_expired_administrators() {
 #[test]
 fn an_older_cluster_begins_the_list_with_its_upgrade_and_accepts_earlier_certificates() {
     let mut log = Log::new();
-    (log.state.kinds_allowed, log.state.admins) = (None, None);
+    (log.state.feature_level, log.state.admins) = (None, None);
     let before = log.state.encode();
     assert_eq!(
         (log.issue("b", key(1), SOCKET), log.revoke("b", true)),
@@ -228,9 +228,9 @@ fn an_older_cluster_begins_the_list_with_its_upgrade_and_accepts_earlier_certifi
         None,
         "without a list, every certificate is accepted"
     );
-    (log.state.kinds_in_use, log.state.stamp_ms) = (KINDS_KNOWN, 1_000);
+    (log.state.feature_level_in_use, log.state.stamp_ms) = (FEATURE_LEVEL_MAX, 1_000);
     assert_eq!(log.state.encode(), before, "members with an older build must have the same state");
-    log.apply(Command::KindsAllow(KINDS_KNOWN));
+    log.apply(Command::FeatureLevelRaise(FEATURE_LEVEL_MAX));
 
     let lost = AdminId(0xabc);
     let other = AdminId(0xdef);

@@ -13,7 +13,7 @@ use disco_model::{
         ids::{Now, RequestTicket},
     },
     cluster::node::Role,
-    command::{Command, KINDS_KNOWN},
+    command::{Command, FEATURE_LEVEL_MAX},
     io::{Input, Keyring, StoredState},
     projects::{
         project::ProjectName,
@@ -135,8 +135,11 @@ fn a_backup_that_does_not_fit_changes_nothing() {
             .contains("not a cluster backup")
     );
     assert!(
-        restore(&mut world, &changed(|backup| backup.state.kinds_allowed = Some(KINDS_KNOWN + 1)))
-            .contains("newer release")
+        restore(
+            &mut world,
+            &changed(|backup| backup.state.feature_level = Some(FEATURE_LEVEL_MAX + 1))
+        )
+        .contains("newer release")
     );
     assert!(
         restore(&mut world, &changed(|backup| backup.secrets_key = SecretValue::new(vec![0; 32])))

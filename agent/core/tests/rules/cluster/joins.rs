@@ -59,7 +59,7 @@ fn a_removed_node_and_invalid_joiners_are_refused() {
         ("invalid", |j| j.public_key = vec![1; 31]),
         ("invalid", |j| j.address = "nowhere".into()),
         ("invalid", |j| j.name = "x".repeat(65)),
-        ("too_old", |j| j.newest_known_kind = 0),
+        ("too_old", |j| j.feature_level = 0),
     ];
     for (expected, damage) in cases {
         let mut node = joiner(3);
@@ -72,7 +72,7 @@ fn a_removed_node_and_invalid_joiners_are_refused() {
 #[test]
 fn a_token_of_an_earlier_build_stays_valid_after_the_upgrade_without_its_hash() {
     let mut log = Log::new();
-    log.state.kinds_allowed = None;
+    log.state.feature_level = None;
     let create = |secret: &str| Command::TokenCreate {
         id: secret.into(),
         hash: token::sha256(secret.as_bytes()),
@@ -93,9 +93,9 @@ fn a_token_of_an_earlier_build_stays_valid_after_the_upgrade_without_its_hash() 
         "an earlier build must be able to read the token"
     );
     assert_eq!(known(&log, "before").as_deref(), Some("before"));
-    log.apply(Command::KindsAllow(disco_core::logic::kinds::TOKEN_KEYS));
-    // The leader proposed this token before the ceiling rose, but its log entry follows the entry
-    // that raised the ceiling.
+    log.apply(Command::FeatureLevelRaise(disco_core::logic::levels::TOKEN_KEYS));
+    // The leader proposed this token before the feature level rose, but its log entry follows the
+    // entry that raised the feature level.
     log.apply(create("late"));
     for id in ["before", "late"] {
         assert_eq!(known(&log, id).as_deref(), Some(id));
@@ -205,7 +205,7 @@ fn refused_launches_do_not_count_against_the_hourly_limit_and_are_reported_once(
     assert_eq!(failure_events(&log), 1);
 
     // Until an upgrade is finished, all members treat a refused launch as older releases do.
-    log.state.kinds_allowed = None;
+    log.state.feature_level = None;
     let operation = launch(&mut log);
     log.apply(refused(operation));
     assert_eq!((log.state.launches.len(), failure_events(&log)), (1, 2));
@@ -265,7 +265,7 @@ fn a_joining_node_gets_the_labels_of_its_token_and_can_only_add_others() {
         key: None,
     };
     assert_eq!(
-        (token("t", Some(token_labels.clone())).kind(), token("t", None).kind()),
+        (token("t", Some(token_labels.clone())).feature_level(), token("t", None).feature_level()),
         (6, 1),
         "an older build cannot restrict labels"
     );
@@ -371,7 +371,7 @@ fn a_retried_request_changes_nothing_and_gets_the_first_answer() {
     assert_eq!(log.state.clients.len(), 0);
 
     // Until an upgrade is finished, all members forget clients as older releases do.
-    log.state.kinds_allowed = None;
+    log.state.feature_level = None;
     log.apply_as(id, Command::KvDelete("none".into()));
     assert_eq!(others(&mut log), 0);
     assert!(
@@ -513,7 +513,7 @@ fn launch_parameters_are_stored_with_each_launch() {
     let image = |image: &str| BTreeMap::from([("image".to_owned(), image.to_owned())]);
     let set = |launch| Command::Configure(SettingsChange { launch, ..SettingsChange::default() });
     assert_eq!(
-        (set(Some(image("a"))).kind(), set(None).kind()),
+        (set(Some(image("a"))).feature_level(), set(None).feature_level()),
         (4, 1),
         "an older build would launch a different machine"
     );
@@ -569,9 +569,9 @@ fn each_service_has_a_user_of_its_own_and_keeps_it() {
     assert_eq!(log.state.user_of("web"), Some(web), "the service gets its user back");
     assert!(![web, db].contains(&log.state.user_of("api").expect("the service has a user")));
     // Create and remove many services. The state forgets the users of old services, but must never
-    // give two services the same user. With the smaller capacity of kind 7, it takes less time to
-    // get there.
-    log.state.kinds_allowed = Some(7);
+    // give two services the same user. With the smaller capacity of feature level 7, it takes less
+    // time to get there.
+    log.state.feature_level = Some(7);
     for number in 0..1024 {
         let name = format!("s{number}");
         set(&mut log, &name);
@@ -585,10 +585,10 @@ fn each_service_has_a_user_of_its_own_and_keeps_it() {
 #[test]
 fn services_of_an_earlier_release_get_their_users_when_the_upgrade_is_finished() {
     let mut log = Log::new();
-    log.state.kinds_allowed = Some(6);
+    log.state.feature_level = Some(6);
     let spec = ServiceSpec { command: vec!["a".into()], ..ServiceSpec::default() };
     log.apply(Command::ServiceSet { name: "web".into(), spec: Box::new(spec) });
     assert_eq!(log.state.user_of("web"), None, "the earlier release has no per-service users");
-    log.apply(Command::KindsAllow(7));
+    log.apply(Command::FeatureLevelRaise(7));
     assert!(log.state.user_of("web").is_some());
 }

@@ -6,9 +6,9 @@ use disco_model::{cluster::settings::SettingsChange, command::Command};
 
 #[test]
 fn more_than_64_nodes_need_a_finished_upgrade() {
-    for (kinds, most) in [(7, 64), (8, 250)] {
+    for (level, most) in [(7, 64), (8, 250)] {
         let mut cluster = Cluster::new(1);
-        cluster.state.kinds_allowed = Some(kinds);
+        cluster.state.feature_level = Some(level);
         for nodes in [most, most + 1] {
             for command in [
                 Command::Configure(SettingsChange { max_nodes: Some(nodes), ..Default::default() }),
@@ -17,7 +17,7 @@ fn more_than_64_nodes_need_a_finished_upgrade() {
                 assert_eq!(
                     cluster.apply(command) == CommandOutcome::Done,
                     nodes == most,
-                    "{nodes} nodes with kind {kinds}"
+                    "{nodes} nodes with level {level}"
                 );
             }
         }
@@ -27,7 +27,7 @@ fn more_than_64_nodes_need_a_finished_upgrade() {
 #[test]
 fn many_tasks_are_placed_in_several_plans_up_to_the_limit_of_the_cluster() {
     let mut cluster = Cluster::new(8);
-    cluster.state.kinds_allowed = Some(7);
+    cluster.state.feature_level = Some(7);
     cluster.set("a", spec("a", 1000));
     cluster.set(
         "b",

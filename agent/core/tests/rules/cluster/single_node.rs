@@ -10,7 +10,7 @@ use disco_model::{
         node::Role,
         token::PresentedToken,
     },
-    command::{Command, JoiningNode, KINDS_KNOWN},
+    command::{Command, FEATURE_LEVEL_MAX, JoiningNode},
     io::{Effect, Input, Keyring},
     query::{
         Answer, LogFacts, LogPosition, ManagerAddress, ManagerContact, Principal, Query,
@@ -144,7 +144,7 @@ fn a_new_leader_decides_about_a_join_only_when_its_state_is_up_to_date() {
         memory: 1,
         labels,
         instance,
-        newest_known_kind: KINDS_KNOWN,
+        feature_level: FEATURE_LEVEL_MAX,
     };
 
     // Restart from a disk that contains the log entry for the token, but no record that the entry

@@ -13,7 +13,7 @@ use disco_model::{
         node::Role,
         token::PresentedToken,
     },
-    command::{Command, JoiningNode, KINDS_KNOWN},
+    command::{Command, FEATURE_LEVEL_MAX, JoiningNode},
     io::Input,
     network::{
         ingress::{VisitorLimit, VisitorProblem},
@@ -68,7 +68,7 @@ pub fn join(world: &mut World, secret: &str, id: u64) -> Answer {
         memory: 1 << 30,
         labels: BTreeMap::new(),
         instance: None,
-        newest_known_kind: KINDS_KNOWN,
+        feature_level: FEATURE_LEVEL_MAX,
     };
     ask(
         world,
@@ -98,7 +98,7 @@ pub fn report_of(
         address: format!("127.0.0.{id}:1"),
         cpus: 1,
         memory,
-        newest_known_kind: KINDS_KNOWN,
+        feature_level: FEATURE_LEVEL_MAX,
         member: None,
         tasks: vec![],
         round_trip_ms: None,

@@ -8,7 +8,7 @@ use disco_core::logic::{
 use disco_model::{
     base::ids::{NodeId, Now, RequestTicket},
     cluster::{node::Role, token::PresentedToken},
-    command::{JoiningNode, KINDS_BEFORE_CEILING, KINDS_KNOWN},
+    command::{FEATURE_LEVEL_IMPLICIT, FEATURE_LEVEL_MAX, JoiningNode},
     io::{Input, StoredState},
     query::{Answer, Principal, Request, WriteOp, WriteResult},
 };
@@ -35,7 +35,7 @@ fn fetch_and_join(world: &mut World, token: &PresentedToken, id: u8) -> (Answer,
         memory: 1 << 30,
         labels: BTreeMap::new(),
         instance: None,
-        newest_known_kind: KINDS_KNOWN,
+        feature_level: FEATURE_LEVEL_MAX,
     };
     (
         ask(world, Request::Fetch { token: token.clone() }),
@@ -46,10 +46,7 @@ fn fetch_and_join(world: &mut World, token: &PresentedToken, id: u8) -> (Answer,
 #[test]
 fn a_token_of_the_oldest_data_works_before_and_after_the_upgrade_is_finished() {
     let older = Config {
-        build: BuildFeatures {
-            newest_log_version: KINDS_BEFORE_CEILING,
-            ..BuildFeatures::default()
-        },
+        build: BuildFeatures { feature_level: FEATURE_LEVEL_IMPLICIT, ..BuildFeatures::default() },
         ..config(true)
     };
     let mut world = World::boot(

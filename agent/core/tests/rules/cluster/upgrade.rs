@@ -4,7 +4,7 @@ use crate::support::single_node::{World, config};
 use disco_core::logic::replica::{BuildFeatures, Config};
 use disco_model::{
     base::ids::Now,
-    command::KINDS_KNOWN,
+    command::FEATURE_LEVEL_MAX,
     io::{Input, StoredState},
     query::{Answer, Principal, WriteOp},
 };
@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 
 #[test]
 fn an_upgrade_is_not_finished_while_the_leader_is_recorded_with_its_former_program() {
-    let before = KINDS_KNOWN - 1;
+    let before = FEATURE_LEVEL_MAX - 1;
     let older = Config {
-        build: BuildFeatures { newest_log_version: before, ..BuildFeatures::default() },
+        build: BuildFeatures { feature_level: before, ..BuildFeatures::default() },
         ..config(true)
     };
     let mut world = World::boot(
@@ -26,7 +26,7 @@ fn an_upgrade_is_not_finished_while_the_leader_is_recorded_with_its_former_progr
     world.advance(5_000);
 
     let mut world = World::boot(
-        Config { rollback_log_version: Some(before), ..config(false) },
+        Config { rollback_feature_level: Some(before), ..config(false) },
         world.disk,
         world.now,
         BTreeMap::new(),
@@ -39,5 +39,5 @@ fn an_upgrade_is_not_finished_while_the_leader_is_recorded_with_its_former_progr
     world.advance(5_000);
     let finished = world.ask(Principal::Admin, WriteOp::UpgradeFinish);
     assert!(matches!(finished, Answer::Written { .. }), "{finished:?}");
-    assert_eq!(world.replica.state().kinds_allowed(), KINDS_KNOWN);
+    assert_eq!(world.replica.state().feature_level(), FEATURE_LEVEL_MAX);
 }

@@ -2,11 +2,11 @@
 //! states.
 //!
 //! During an upgrade, members with different builds apply the same entries. Once their states
-//! differ, they stay different. So until `State::allows` returns true for a new build's kind, that
-//! build must apply existing commands exactly as before.
+//! differ, they stay different. So until `State::allows` returns true for a new build's feature
+//! level, that build must apply existing commands exactly as before.
 //!
 //! `DISCO_RECORD=log cargo test --workspace --locked --test rules commands` writes the log of the
-//! newest kind. Do this once, when a release is made. The file never changes afterwards.
+//! newest feature level. Do this once, when a release is made. The file never changes afterwards.
 
 use crate::{
     commands::{
@@ -22,14 +22,14 @@ use disco_model::{
         codec,
         ids::{MemberId, NodeId},
     },
-    command::{Command, KINDS_KNOWN, Proposal},
+    command::{Command, FEATURE_LEVEL_MAX, Proposal},
     projects::secret::SecretValue,
 };
 use std::{collections::BTreeSet, fmt::Write, fs};
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/logs");
 const LENGTH: usize = 3_000;
-/// The kind of the first release that had `disco backup`.
+/// The feature level of the first release that had `disco backup`.
 const FIRST_WITH_BACKUPS: u32 = 7;
 
 /// Returns the text of a recorded log. The first line is the initial state. Each further line
@@ -57,8 +57,8 @@ fn from_hex(text: &str) -> Vec<u8> {
 
 /// Applies a recorded log. After each entry, compares the state's digest with the recorded one.
 /// Shows each state to `inspect`, with its log index. Returns the names of the log's commands.
-fn replay(kind: u32, mut inspect: impl FnMut(u64, &State)) -> BTreeSet<&'static str> {
-    let file = format!("kind-{kind}.txt");
+fn replay(level: u32, mut inspect: impl FnMut(u64, &State)) -> BTreeSet<&'static str> {
+    let file = format!("kind-{level}.txt");
     let text = fs::read_to_string(format!("{FOLDER}/{file}"))
         .unwrap_or_else(|error| panic!("{file}: {error}"));
     let mut lines = text.lines();
@@ -108,19 +108,19 @@ fn replay(kind: u32, mut inspect: impl FnMut(u64, &State)) -> BTreeSet<&'static 
 #[test]
 fn the_recorded_logs_of_releases_still_give_the_same_states() {
     if std::env::var_os("DISCO_RECORD").is_some_and(|what| what == "log") {
-        fs::write(format!("{FOLDER}/kind-{KINDS_KNOWN}.txt"), record())
+        fs::write(format!("{FOLDER}/kind-{FEATURE_LEVEL_MAX}.txt"), record())
             .expect("the log can be written");
     }
-    for kind in 5..=RELEASED.0 {
-        let commands = replay(kind, |_, _| {});
-        let of_kind = |c: &Command| c.kind() <= kind;
+    for level in 5..=RELEASED.0 {
+        let commands = replay(level, |_, _| {});
+        let of_level = |c: &Command| c.feature_level() <= level;
         let missing = samples()
             .into_iter()
-            .filter(|(name, all)| of_kind(&all[0]) && !commands.contains(name));
+            .filter(|(name, all)| of_level(&all[0]) && !commands.contains(name));
         assert_eq!(
             missing.map(|(name, _)| name).collect::<Vec<_>>(),
             Vec::<&str>::new(),
-            "the log of kind {kind} lacks these commands"
+            "the log of level {level} lacks these commands"
         );
     }
 }
@@ -135,9 +135,9 @@ fn restored(old: State, index: u64) -> State {
 
 #[test]
 fn a_backup_of_each_release_is_restored_as_if_its_cluster_had_been_upgraded_first() {
-    for kind in FIRST_WITH_BACKUPS..=RELEASED.0 {
+    for level in FIRST_WITH_BACKUPS..=RELEASED.0 {
         let mut services = 0;
-        replay(kind, |index, old| {
+        replay(level, |index, old| {
             if !index.is_multiple_of(100) {
                 return;
             }
@@ -146,20 +146,20 @@ fn a_backup_of_each_release_is_restored_as_if_its_cluster_had_been_upgraded_firs
                 stamp_ms: old.stamp_ms,
                 term: 0,
                 request: None,
-                command: Command::KindsAllow(KINDS_KNOWN),
+                command: Command::FeatureLevelRaise(FEATURE_LEVEL_MAX),
                 fence: None,
                 author: None,
             };
             upgraded.apply(index + 1, 0, finish);
-            assert_eq!(upgraded.kinds_allowed(), KINDS_KNOWN);
+            assert_eq!(upgraded.feature_level(), FEATURE_LEVEL_MAX);
 
             let [direct, expected] = [old.clone(), upgraded].map(|state| restored(state, index));
-            assert_eq!(direct.services, expected.services, "kind {kind}, entry {index}");
-            assert_eq!(direct.volumes, expected.volumes, "kind {kind}, entry {index}");
-            assert_eq!(direct.users, expected.users, "kind {kind}, entry {index}");
+            assert_eq!(direct.services, expected.services, "level {level}, entry {index}");
+            assert_eq!(direct.volumes, expected.volumes, "level {level}, entry {index}");
+            assert_eq!(direct.users, expected.users, "level {level}, entry {index}");
             services += direct.services.len();
         });
-        assert!(services > 0, "no state of kind {kind} had a service to restore");
+        assert!(services > 0, "no state of level {level} had a service to restore");
     }
 }
 

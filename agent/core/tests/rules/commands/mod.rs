@@ -2,8 +2,8 @@
 //! members with different builds share one log, so the bytes and the effects of old commands must
 //! not change.
 //!
-//! - `commands.txt` contains the kind and the bytes of every command that a release knows. Each
-//!   release must be able to read what earlier releases wrote.
+//! - `commands.txt` contains the feature level and the bytes of every command that a release knows.
+//!   Each release must be able to read what earlier releases wrote.
 //! - `../logs/` contains logs that releases recorded, with the digest of the state after every
 //!   entry: see `logs.rs`.
 //! - `numbers.txt` contains the number of every field that a release writes, in the log or
@@ -16,52 +16,52 @@ pub mod samples;
 mod specs;
 mod walk;
 
-use disco_model::{base::codec, command::KINDS_KNOWN};
+use disco_model::{base::codec, command::FEATURE_LEVEL_MAX};
 use std::{fmt::Debug, fs};
 
 const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/rules/commands/commands.txt");
-/// The newest kind of command that has been released, and the fingerprint of `commands.txt`. Both
+/// The newest feature level that has been released, and the fingerprint of `commands.txt`. Both
 /// change only when a release is made. At that time, run `DISCO_RECORD=commands cargo test
-/// --workspace --locked --test rules commands` to add the lines of the new kind.
+/// --workspace --locked --test rules commands` to add the lines of the new feature level.
 const RELEASED: (u32, u64) = (13, 0xfcb9_371f_e2bf_af89);
 
 const HOW_TO_ADD: &str = "\
 The last release cannot read a new command, a new field of an old command, or a new value of a field. Therefore:
-- KINDS_KNOWN must be one higher than the kind of the last release (RELEASED): the first such change raises it;
-- Command::kind() must return the newest kind (KINDS_KNOWN) for commands that contain it, and for no others;
+- FEATURE_LEVEL_MAX must be one higher than the level of the last release (RELEASED): the first such change raises it;
+- Command::feature_level() must return the newest level (FEATURE_LEVEL_MAX) for commands that contain it, and for no others;
 - samples.rs needs a further sample that fills the new field; older samples leave it `None`, so that their bytes do not change.
-Until a release knows the newest kind, its commands are not recorded and may still change.";
+Until a release knows the newest level, its commands are not recorded and may still change.";
 
 /// One line of `commands.txt`.
 struct Shape {
-    kind: u32,
+    level: u32,
     name: String,
     bytes: String,
 }
 
-/// All commands as this build writes them, sorted by kind.
+/// All commands as this build writes them, sorted by feature level.
 fn shapes() -> Vec<Shape> {
-    let shape = |kind, name: &str, bytes: Vec<u8>| Shape {
-        kind,
+    let shape = |level, name: &str, bytes: Vec<u8>| Shape {
+        level,
         name: name.into(),
         bytes: hex::encode(&bytes),
     };
     let mut shapes: Vec<Shape> = samples::proposals()
         .iter()
-        .map(|(kind, p)| shape(*kind, "Proposal", codec::encode(p)))
+        .map(|(level, p)| shape(*level, "Proposal", codec::encode(p)))
         .collect();
     for (name, commands) in samples::samples() {
         assert!(
             commands.iter().all(|c| samples::name(c) == name),
             "samples.rs: a sample listed under `{name}` is a different command"
         );
-        shapes.extend(commands.iter().map(|c| shape(c.kind(), name, codec::encode(c))));
+        shapes.extend(commands.iter().map(|c| shape(c.feature_level(), name, codec::encode(c))));
     }
     let values = samples::values();
     shapes.extend(values.iter().map(|(value, c)| {
-        shape(c.kind(), &format!("{}.{value}", samples::name(c)), codec::encode(c))
+        shape(c.feature_level(), &format!("{}.{value}", samples::name(c)), codec::encode(c))
     }));
-    shapes.sort_by_key(|shape| shape.kind);
+    shapes.sort_by_key(|shape| shape.level);
     shapes
 }
 
@@ -69,13 +69,15 @@ fn shapes() -> Vec<Shape> {
 fn released() -> Vec<String> {
     shapes()
         .iter()
-        .filter(|s| s.kind <= RELEASED.0)
-        .map(|s| format!("{} {} {}", s.kind, s.name, s.bytes))
+        .filter(|s| s.level <= RELEASED.0)
+        .map(|s| format!("{} {} {}", s.level, s.name, s.bytes))
+        // The record never changes, so it has the name under which the command was released.
+        .map(|line| line.replace(" FeatureLevelRaise ", " KindsAllow "))
         .collect()
 }
 
 #[test]
-fn every_released_command_has_the_recorded_bytes_and_kind() {
+fn every_released_command_has_the_recorded_bytes_and_level() {
     let now = released();
     if std::env::var_os("DISCO_RECORD").is_some_and(|what| what == "commands") {
         fs::write(RECORD, now.join("\n") + "\n").expect("the record can be written");
@@ -97,19 +99,19 @@ fn every_released_command_has_the_recorded_bytes_and_kind() {
 }
 
 #[test]
-fn a_kind_has_one_shape_for_each_command() {
+fn a_level_has_one_shape_for_each_command() {
     let mut seen = Vec::new();
     for shape in shapes() {
-        let key = (shape.kind, shape.name);
+        let key = (shape.level, shape.name);
         assert!(
-            key.0 <= KINDS_KNOWN,
-            "`{}` has kind {}, KINDS_KNOWN is {KINDS_KNOWN}",
+            key.0 <= FEATURE_LEVEL_MAX,
+            "`{}` has level {}, FEATURE_LEVEL_MAX is {FEATURE_LEVEL_MAX}",
             key.1,
             key.0
         );
         assert!(
             !seen.contains(&key),
-            "`{}` has two shapes of kind {}\n\n{HOW_TO_ADD}",
+            "`{}` has two shapes of level {}\n\n{HOW_TO_ADD}",
             key.1,
             key.0
         );

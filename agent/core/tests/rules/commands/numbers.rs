@@ -10,7 +10,7 @@
 //! `DISCO_RECORD=numbers cargo test --workspace --locked --test rules commands` adds what is new.
 
 use super::{HOW_TO_ADD, RELEASED};
-use disco_model::command::KINDS_KNOWN;
+use disco_model::command::FEATURE_LEVEL_MAX;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -306,7 +306,7 @@ fn every_released_field_keeps_its_number() {
 }
 
 #[test]
-fn anything_new_in_the_log_or_the_state_needs_a_new_kind() {
+fn anything_new_in_the_log_or_the_state_needs_a_new_level() {
     let source = Source::read();
     let replicated = source.replicated();
     assert!(
@@ -320,7 +320,7 @@ fn anything_new_in_the_log_or_the_state_needs_a_new_kind() {
         member.owner.split(['.', '[']).next().is_some_and(|name| replicated.contains(name))
     });
     assert!(
-        new.is_empty() || KINDS_KNOWN > RELEASED.0,
+        new.is_empty() || FEATURE_LEVEL_MAX > RELEASED.0,
         "\nnew since the release:\n{}\n{HOW_TO_ADD}",
         text(new)
     );

@@ -56,11 +56,11 @@ use disco_model::{
         volume::VolumeChange,
     },
 };
-use specs::{container, full_spec, health, spec, spec_of_kind_7};
+use specs::{container, full_spec, health, spec, spec_of_level_7};
 use std::collections::BTreeMap;
 
-/// Defines `name()` and `samples()`. Each command has one sample per kind, oldest kind first. The
-/// last sample fills every field.
+/// Defines `name()` and `samples()`. Each command has one sample per feature level, oldest feature
+/// level first. The last sample fills every field.
 macro_rules! samples {
     ($($name:ident: [$($sample:expr),+ $(,)?],)+) => {
         pub fn name(command: &Command) -> &'static str {
@@ -94,7 +94,7 @@ samples! {
     Batch: [Command::Batch(vec![Command::ServiceRestart("web".into()), Command::StateCheck])],
     Destroy: [Command::Destroy],
     Join: [join(JoinCredential::Token("t1".into()))],
-    NodeUpdate: [Command::NodeUpdate { node: NodeId(2), address: "10.0.0.2:5080".into(), cpus: 2, memory: 1 << 30, commands_known: 5 }],
+    NodeUpdate: [Command::NodeUpdate { node: NodeId(2), address: "10.0.0.2:5080".into(), cpus: 2, memory: 1 << 30, feature_level: 5 }],
     NodeState: [node_state(NodeState::Ready)],
     MemberAssign: [Command::MemberAssign(NodeId(2))],
     MemberClear: [Command::MemberClear(NodeId(2))],
@@ -106,12 +106,12 @@ samples! {
     Leading: [Command::Leading(NodeId(1))],
     ModulesPut: [Command::ModulesPut(texts("cluster.js"))],
     ModulesRollback: [Command::ModulesRollback],
-    Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(spec_of_kind_7(), notifying()), declare_all(full_spec(), with_range()), declare_all(super::specs::spec_of_kind_9(), with_range()), declare_all(super::specs::spec_of_kind_10(), with_heartbeat()),
-        with_evaluation(declare_all(specs::spec_of_kind_11(), with_heartbeat())), with_evaluation(declare_all(specs::spec_of_kind_12(), with_heartbeat())),
-        with_evaluation(declare_all(specs::spec_of_kind_13(), with_heartbeat())), with_evaluation(declare_all(specs::spec_of_kind_14(), with_email()))],
+    Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(spec_of_level_7(), notifying()), declare_all(full_spec(), with_range()), declare_all(super::specs::spec_of_level_9(), with_range()), declare_all(super::specs::spec_of_level_10(), with_heartbeat()),
+        with_evaluation(declare_all(specs::spec_of_level_11(), with_heartbeat())), with_evaluation(declare_all(specs::spec_of_level_12(), with_heartbeat())),
+        with_evaluation(declare_all(specs::spec_of_level_13(), with_heartbeat())), with_evaluation(declare_all(specs::spec_of_level_14(), with_email()))],
     ScriptError: [Command::ScriptError("cluster.js:3: no such thing".into())],
     ScriptLed: [Command::ScriptLed(4)],
-    ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_kind_7()), service_set(full_spec()), service_set(super::specs::spec_of_kind_9()), service_set(super::specs::spec_of_kind_10()), service_set(specs::spec_of_kind_11()), service_set(specs::spec_of_kind_12()), service_set(specs::spec_of_kind_13()), service_set(specs::spec_of_kind_14())],
+    ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_level_7()), service_set(full_spec()), service_set(super::specs::spec_of_level_9()), service_set(super::specs::spec_of_level_10()), service_set(specs::spec_of_level_11()), service_set(specs::spec_of_level_12()), service_set(specs::spec_of_level_13()), service_set(specs::spec_of_level_14())],
     ServiceScale: [Command::ServiceScale { name: "web".into(), replicas: 3 }],
     ServiceRestart: [Command::ServiceRestart("web".into())],
     ServiceRollback: [Command::ServiceRollback("web".into())],
@@ -120,7 +120,7 @@ samples! {
     TaskPlace: [Command::TaskPlace { service: "web".into(), version: 1, node: NodeId(2) }],
     TaskStop: [Command::TaskStop(TaskNumber(1))],
     TaskForget: [Command::TaskForget(TaskNumber(1))],
-    TaskSeen: [task_seen(TaskState::Running, ProcessExit::Code(1), None), task_seen(TaskState::Starting, ProcessExit::Code(1), Some(40)), holding_files(None), in_first_start(), task_seen_of_kind_14()],
+    TaskSeen: [task_seen(TaskState::Running, ProcessExit::Code(1), None), task_seen(TaskState::Starting, ProcessExit::Code(1), Some(40)), holding_files(None), in_first_start(), task_seen_of_level_14()],
     RolloutEnded: [rolled(Rollout::Done)],
     NodePrefer: [Command::NodePrefer { node: NodeId(2), role: Role::Worker }],
     NodeSet: [Command::NodeSet { node: NodeId(2), name: Some("shop2".into()), labels: texts("site") }],
@@ -133,7 +133,7 @@ samples! {
     }],
     Fleet: [Command::Fleet(fleet_key())],
     DeviceReturn: [Command::DeviceReturn { node: NodeId(1), volumes: DeviceVolumes { used: [("buffer@*".into(), 1)].into(), unused: [("old".into(), 2)].into() } }],
-    KindsAllow: [Command::KindsAllow(6)],
+    FeatureLevelRaise: [Command::FeatureLevelRaise(6)],
     StateCheck: [Command::StateCheck],
     DnsName: [Command::DnsName { name: "example.org".into(), is_set: true }],
     Certificate: [Command::Certificate(CertificateChange::Forget("example.org".into()))],
@@ -244,7 +244,7 @@ pub fn values() -> Vec<(&'static str, Command)> {
         replicas.map(|(name, value)| (name, service_set(spec(value, RestartPolicy::Always)))),
     );
     for (name, value) in values!(SwapLimit: Bytes(1 << 20), Unlimited) {
-        let mut spec = specs::spec_of_kind_11();
+        let mut spec = specs::spec_of_level_11();
         spec.container_options_mut().expect("it has options").swap = Some(value);
         all.push((name, service_set(spec)));
     }
@@ -255,13 +255,13 @@ pub fn values() -> Vec<(&'static str, Command)> {
     all.extend(policies.map(|(name, value)| (name, service_set(spec(Replicas::Count(2), value)))));
     let checks = values!(HealthCheck: Off, Command(vec!["up".into()]), Http(HttpCheck { port: 80, path: "/".into() }), Tcp(80));
     let checked = |check| {
-        service_set(ServiceSpec { after: None, health: Some(health(check)), ..spec_of_kind_7() })
+        service_set(ServiceSpec { after: None, health: Some(health(check)), ..spec_of_level_7() })
     };
     all.extend(checks.map(|(name, value)| (name, checked(value))));
     let after = |value| {
         service_set(ServiceSpec {
             after: Some(BTreeMap::from([("db".into(), value)])),
-            ..spec_of_kind_7()
+            ..spec_of_level_7()
         })
     };
     all.extend(
@@ -289,9 +289,10 @@ pub fn values() -> Vec<(&'static str, Command)> {
     all
 }
 
-/// Samples of `Proposal`, the wrapper around each command in the log. `Proposal` has no `kind()`
-/// method, so each sample states its kind. A new field of `Proposal` needs a second sample here.
-/// The leader may set that field only if `State::allows` permits the field's kind.
+/// Samples of `Proposal`, the wrapper around each command in the log. `Proposal` has no
+/// `feature_level()` method, so each sample states its feature level. A new field of `Proposal`
+/// needs a second sample here. The leader may set that field only if `State::allows` permits the
+/// field's feature level.
 pub fn proposals() -> Vec<(u32, Proposal)> {
     let request = Some(RequestId { client: 5, sequence: 6 });
     let command = Command::Scale(3);
@@ -750,7 +751,7 @@ fn token(role: Role) -> Command {
     }
 }
 
-/// A token with all fields that kind 6 added.
+/// A token with all fields that feature level 6 added.
 fn labelled_token() -> Command {
     let labels = Some(BTreeMap::from([("zone".into(), Some("text".into()))]));
     let hash = Vec::new();
@@ -802,7 +803,7 @@ fn join(credential: JoinCredential) -> Command {
         memory: 1 << 30,
         labels: texts("zone"),
         instance: Some("i-2".into()),
-        newest_known_kind: 5,
+        feature_level: 5,
     };
     Command::Join { credential, node: Box::new(node) }
 }
@@ -833,14 +834,14 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         pause_ms: 5,
         skip: vec!["tmp".into()],
         restore_after_ms: Some(60_000),
-        mirrors: (spec.kind() >= 9).then_some(2),
+        mirrors: (spec.feature_level() >= 9).then_some(2),
     };
     let bucket = Some(Bucket {
         path: "b/f".into(),
         endpoint: "https://s3.example.org".into(),
         region: "r".into(),
         key: "s3".into(),
-        key_owner: (spec.kind() >= 10).then(Default::default),
+        key_owner: (spec.feature_level() >= 10).then(Default::default),
     });
     let sizes = [("data".into(), 1 << 30)].into();
     let disks = [("more".into(), 10)].into();
@@ -851,19 +852,22 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         keep_ms: Some(1 << 30),
         sizes,
         disks,
-        folder: (spec.kind() >= 9).then(|| "/mnt/usb".into()),
-        verify_ms: (spec.kind() >= 10).then_some(1 << 30),
-        stays_on_nodes: (spec.kind() >= 10).then_some(true),
-        without_failover: (spec.kind() >= 11).then(|| vec!["data".into()]),
-        with_default_backup: (spec.kind() >= 13).then(|| vec!["data".into()]),
+        folder: (spec.feature_level() >= 9).then(|| "/mnt/usb".into()),
+        verify_ms: (spec.feature_level() >= 10).then_some(1 << 30),
+        stays_on_nodes: (spec.feature_level() >= 10).then_some(true),
+        without_failover: (spec.feature_level() >= 11).then(|| vec!["data".into()]),
+        with_default_backup: (spec.feature_level() >= 13).then(|| vec!["data".into()]),
     }));
-    let builds = (spec.kind() >= 8).then(|| {
-        BuildOptions { user_namespace: (spec.kind() >= 11).then_some(true), ..build_options() }
-            .into()
+    let builds = (spec.feature_level() >= 8).then(|| {
+        BuildOptions {
+            user_namespace: (spec.feature_level() >= 11).then_some(true),
+            ..build_options()
+        }
+        .into()
     });
-    let generated_secrets = (spec.kind() >= 9).then(|| [("db".into(), 32)].into());
-    let plan = (spec.kind() >= 14).then(|| "~ service web: replicas 1 -> 2".into());
-    let untouched = (spec.kind() >= 9).then(|| ["web".into()].into());
+    let generated_secrets = (spec.feature_level() >= 9).then(|| [("db".into(), 32)].into());
+    let plan = (spec.feature_level() >= 14).then(|| "~ service web: replicas 1 -> 2".into());
+    let untouched = (spec.feature_level() >= 9).then(|| ["web".into()].into());
     let services = BTreeMap::from([("web".into(), spec)]);
     let declaration = Declaration {
         services,
@@ -976,7 +980,7 @@ fn in_first_start() -> Command {
     command
 }
 
-fn task_seen_of_kind_14() -> Command {
+fn task_seen_of_level_14() -> Command {
     let mut command = with_baseline(importing(ImportStage::Unfinished));
     if let Command::TaskSeen { tasks, .. } = &mut command {
         tasks[0].is_long_running = Some(true);

@@ -1,4 +1,4 @@
-//! Samples of services' specs, one for each kind that has added fields. See `samples.rs`.
+//! Samples of services' specs, one for each feature level that has added fields. See `samples.rs`.
 
 use super::samples::texts;
 use disco_model::{
@@ -126,12 +126,12 @@ pub fn full_spec() -> ServiceSpec {
             at: Some("127.0.0.1".into()),
             scope: None,
         }],
-        ..spec_of_kind_7()
+        ..spec_of_level_7()
     }
 }
 
-/// `full_spec`, and the fields of kind 9.
-pub fn spec_of_kind_9() -> ServiceSpec {
+/// `full_spec`, and the fields of feature level 9.
+pub fn spec_of_level_9() -> ServiceSpec {
     let mut spec = ServiceSpec { on_volunteers: Some(true), ..full_spec() };
     for around in spec.container.iter_mut().flat_map(|container| &mut container.extra_options) {
         (around.binds, around.device_paths) =
@@ -162,8 +162,8 @@ pub fn spec_of_kind_9() -> ServiceSpec {
     spec
 }
 
-pub fn spec_of_kind_10() -> ServiceSpec {
-    let mut spec = ServiceSpec { declares_sigterm: Some(true), ..spec_of_kind_9() };
+pub fn spec_of_level_10() -> ServiceSpec {
+    let mut spec = ServiceSpec { declares_sigterm: Some(true), ..spec_of_level_9() };
     let source = spec.deploy.as_mut().expect("it deploys");
     source.build_args = Some(vec!["NPM_TOKEN".into()]);
     source.share = Some(vec!["/srv/media".into()]);
@@ -177,8 +177,8 @@ pub fn spec_of_kind_10() -> ServiceSpec {
     spec
 }
 
-pub fn spec_of_kind_11() -> ServiceSpec {
-    let mut spec = spec_of_kind_10();
+pub fn spec_of_level_11() -> ServiceSpec {
+    let mut spec = spec_of_level_10();
     spec.update.written_start_first = Some(true);
     spec.placement = Some(Box::new(disco_model::volumes::ties::Placement {
         node: Some("n1".into()),
@@ -191,16 +191,16 @@ pub fn spec_of_kind_11() -> ServiceSpec {
     spec
 }
 
-pub fn spec_of_kind_12() -> ServiceSpec {
-    let mut spec = spec_of_kind_11();
+pub fn spec_of_level_12() -> ServiceSpec {
+    let mut spec = spec_of_level_11();
     let address = std::net::Ipv4Addr::new(172, 20, 0, 2).into();
     let options = spec.container_options_mut().expect("it has options");
     options.ipv4_addresses = Some([("back".into(), address)].into());
     spec
 }
 
-pub fn spec_of_kind_13() -> ServiceSpec {
-    let mut spec = spec_of_kind_12();
+pub fn spec_of_level_13() -> ServiceSpec {
+    let mut spec = spec_of_level_12();
     for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
         if let MountSource::Local(files) = &mut mount.source {
             files.location_in_volume.iter_mut().for_each(|part| part.is_from_restart = Some(true));
@@ -211,8 +211,8 @@ pub fn spec_of_kind_13() -> ServiceSpec {
     spec
 }
 
-pub fn spec_of_kind_14() -> ServiceSpec {
-    let mut spec = spec_of_kind_13();
+pub fn spec_of_level_14() -> ServiceSpec {
+    let mut spec = spec_of_level_13();
     spec.restart.is_auto = Some(true);
     spec.omits_addresses = Some(true);
     let routes = spec.public.iter_mut().flat_map(|public| public.routes.iter_mut().flatten());
@@ -228,8 +228,8 @@ pub fn spec_of_kind_14() -> ServiceSpec {
     spec
 }
 
-/// A spec that fills every field up to kind 7.
-pub fn spec_of_kind_7() -> ServiceSpec {
+/// A spec that fills every field up to feature level 7.
+pub fn spec_of_level_7() -> ServiceSpec {
     ServiceSpec {
         on_volunteers: None,
         placement: None,
@@ -422,7 +422,7 @@ pub fn container() -> ContainerSpec {
     }
 }
 
-/// A spec of kind 2: all fields that have been added since are `None`.
+/// A spec of feature level 2: all fields that have been added since are `None`.
 pub fn spec(replicas: Replicas, policy: RestartPolicy) -> ServiceSpec {
     let full = ServiceSpec {
         container: None,
@@ -434,7 +434,7 @@ pub fn spec(replicas: Replicas, policy: RestartPolicy) -> ServiceSpec {
         command_secrets: None,
         schedule: None,
         public: None,
-        ..spec_of_kind_7()
+        ..spec_of_level_7()
     };
     ServiceSpec { replicas, restart: RestartSpec { policy, ..full.restart }, ..full }
 }

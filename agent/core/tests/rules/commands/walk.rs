@@ -14,7 +14,7 @@ use disco_model::{
         authority::{CertificateStatus, RotationStage},
         token::JoinCredential,
     },
-    command::{Command, JoiningNode, KINDS_KNOWN, ProjectChange, Proposal},
+    command::{Command, FEATURE_LEVEL_MAX, JoiningNode, ProjectChange, Proposal},
     machines::instance::InstanceDesired,
     network::certificate::CertificateChange,
     services::{
@@ -114,7 +114,7 @@ fn joiner(id: u64) -> JoiningNode {
             if id.is_multiple_of(2) { "text" } else { "b" }.into(),
         )]),
         instance: id.is_multiple_of(3).then(|| format!("m-{id}")),
-        newest_known_kind: KINDS_KNOWN,
+        feature_level: FEATURE_LEVEL_MAX,
     }
 }
 

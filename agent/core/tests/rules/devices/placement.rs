@@ -11,7 +11,7 @@ use disco_core::logic::plan::{self, PlannedCall};
 use disco_model::{
     base::ids::NodeId,
     cluster::node::ROLE_LABEL,
-    command::{Command, KINDS_KNOWN},
+    command::{Command, FEATURE_LEVEL_MAX},
     projects::{
         deploy::DeploySource,
         project::ProjectName,
@@ -143,14 +143,14 @@ fn a_volume_moves_to_a_device_only_after_its_service_has_selected_it() {
 #[test]
 fn an_upgrade_decides_the_placements_of_older_services() {
     let mut cluster = Cluster::new(1);
-    cluster.state.kinds_allowed = Some(13);
+    cluster.state.feature_level = Some(13);
     cluster.label(1, "disk", "ssd");
     cluster.run("db", labelled(spec("a", 1), "disk", "ssd"));
     cluster.run("page", labelled(global("a"), "kind", "device"));
     cluster.label(1, "disk", "hdd");
     assert_eq!(cluster.service("page").device_versions, None);
 
-    assert_eq!(code(&cluster.apply(Command::KindsAllow(KINDS_KNOWN))), "ok");
+    assert_eq!(code(&cluster.apply(Command::FeatureLevelRaise(FEATURE_LEVEL_MAX))), "ok");
     cluster.add_device(2);
     cluster.label(2, "disk", "ssd");
     cluster.run("db", labelled(spec("a", 2), "disk", "ssd"));

@@ -1,7 +1,7 @@
 //! Tests how devices enrol with an old release, and catch up with `disco upgrade`.
 
 use crate::support::cluster::{Cluster, spec};
-use disco_core::logic::{kinds, plan::common_log_version, state::CommandOutcome};
+use disco_core::logic::{levels, plan::common_feature_level, state::CommandOutcome};
 use disco_model::{
     base::ids::NodeId,
     cluster::{
@@ -148,9 +148,9 @@ fn a_record_that_is_older_than_the_servers_downgrades_no_device() {
 #[test]
 fn a_device_with_an_old_release_keeps_no_upgrade_from_finishing() {
     let mut cluster = Cluster::with_devices(1);
-    cluster.state.nodes.get_mut(&SHOP).expect("it is there").newest_known_kind = 1;
+    cluster.state.nodes.get_mut(&SHOP).expect("it is there").feature_level = 1;
     let finish = |cluster: &Cluster| {
-        cluster.with_plan_input(|input| common_log_version(input.state, input.membership)) > 1
+        cluster.with_plan_input(|input| common_feature_level(input.state, input.membership)) > 1
     };
     assert!(finish(&cluster));
     assert!(!cluster.problems().iter().any(|problem| problem.contains("older")));
@@ -178,7 +178,7 @@ fn join(cluster: &mut Cluster, role: Role, labels: &[(&str, &str)]) -> CommandOu
         memory: 1 << 30,
         labels: labels.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect(),
         instance: None,
-        newest_known_kind: kinds::DEVICES,
+        feature_level: levels::DEVICES,
     };
     cluster
         .apply(Command::Join { credential: JoinCredential::Token("t".into()), node: node.into() })
@@ -187,7 +187,7 @@ fn join(cluster: &mut Cluster, role: Role, labels: &[(&str, &str)]) -> CommandOu
 #[test]
 fn an_old_card_joins_a_cluster_that_is_too_new_for_a_server_of_its_release() {
     let mut cluster = Cluster::new(1);
-    cluster.state.kinds_in_use = kinds::DEVICES + 5;
+    cluster.state.feature_level_in_use = levels::DEVICES + 5;
     let refusal = join(&mut cluster, Role::Worker, &[]);
     assert!(format!("{refusal:?}").contains("too_old"), "{refusal:?}");
     let outcome = join(&mut cluster, Role::Device, &[(ROLE_LABEL, "device")]);

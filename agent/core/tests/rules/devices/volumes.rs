@@ -112,7 +112,7 @@ fn apply(
     let state = &cluster.state;
     let mut set =
         state.script_of(&FIRST).and_then(|it| it.current()).expect("it is stored").clone();
-    set.kind = Some(disco_model::command::KINDS_KNOWN);
+    set.feature_level = Some(disco_model::command::FEATURE_LEVEL_MAX);
     let mut declaration = Box::new(declared.with_full_names(&FIRST));
     state.complete_version(&FIRST, &set, None, &mut declaration);
     let changes = plan::changes(state, &FIRST, &declaration, &set, false);
@@ -457,12 +457,12 @@ fn the_limits_of_a_fleet_last_as_long_as_a_removed_device_has_a_volume() {
 
 #[test]
 fn a_global_service_with_a_folder_stops_first_only_once_the_upgrade_is_finished() {
-    for (kinds_allowed, tasks) in [(13, 2), (14, 1)] {
+    for (feature_level, tasks) in [(13, 2), (14, 1)] {
         let cluster = &mut Cluster::new(1);
-        cluster.state.kinds_allowed = Some(kinds_allowed);
+        cluster.state.feature_level = Some(feature_level);
         cluster.run("agent", global_with("a", &["/srv/data"]));
         cluster.set("agent", global_with("b", &["/srv/data"]));
         (0..5).for_each(|_| drop(cluster.plan()));
-        assert_eq!(cluster.state.tasks_of("agent").count(), tasks, "kind {kinds_allowed}");
+        assert_eq!(cluster.state.tasks_of("agent").count(), tasks, "level {feature_level}");
     }
 }

@@ -112,7 +112,7 @@ fn an_update_succeeds_although_the_load_asks_for_more_than_fits_and_old_runners_
         (&loaded.0.service("web").rollout, loaded.0.spread("web")),
         (&Rollout::Done, vec![1, 1])
     );
-    assert_eq!(loaded.0.state.orders_of(NodeId(1))[0].spec.kind(), 2);
+    assert_eq!(loaded.0.state.orders_of(NodeId(1))[0].spec.feature_level(), 2);
 }
 
 fn allow(cluster: &mut Cluster, min: u32, max: u32) -> CommandOutcome {

@@ -36,7 +36,7 @@ fn move_node(cluster: &mut Cluster, address: &str) {
         address: address.into(),
         cpus: 2,
         memory: 1 << 30,
-        commands_known: disco_model::command::KINDS_KNOWN,
+        feature_level: disco_model::command::FEATURE_LEVEL_MAX,
     });
 }
 
@@ -117,9 +117,9 @@ fn remove(cluster: &mut Cluster, service: &str) {
 
 #[test]
 fn a_service_that_returns_gets_its_former_addresses_once_the_upgrade_is_finished() {
-    for (kinds, expected) in [(12, "10.77.4.34"), (13, "10.77.4.3")] {
+    for (level, expected) in [(12, "10.77.4.34"), (13, "10.77.4.3")] {
         let mut cluster = Cluster::new(1);
-        cluster.state.kinds_allowed = Some(kinds);
+        cluster.state.feature_level = Some(level);
         cluster.run("api", container("a", 1));
         cluster.run("api", container("b", 1));
         assert_eq!(address(&cluster, "api"), "10.77.4.3");
@@ -172,11 +172,11 @@ fn only_the_newest_former_addresses_are_remembered() {
 #[test]
 fn the_end_of_an_upgrade_gives_addresses_and_restarts_nothing() {
     let mut cluster = Cluster::new(1);
-    (cluster.state.kinds_allowed, cluster.state.addresses) = (Some(7), None);
+    (cluster.state.feature_level, cluster.state.addresses) = (Some(7), None);
     cluster.run("web", container("a", 1));
     let task = cluster.newest("web");
     assert_eq!((task.address, cluster.state.link_table_for(task.node).network), (None, None));
-    cluster.apply(Command::KindsAllow(8));
+    cluster.apply(Command::FeatureLevelRaise(8));
     assert_eq!((cluster.plan(), address(&cluster, "web").as_str()), (vec![], "10.77.4.2"));
     let is_proxied = |cluster: &Cluster| {
         cluster.state.link_table_for(task.node).network.expect("it has a seat").services["web"]

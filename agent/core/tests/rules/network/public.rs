@@ -344,9 +344,9 @@ fn addresses_are_stored_only_where_they_could_be_turned_off_and_are_not() {
         |cluster: &Cluster| cluster.state.ingress_table_for(NodeId(1), |_| None).stores_addresses;
     assert_eq!(stored(&cluster), ["web"]);
 
-    let allowed = cluster.state.kinds_allowed.replace(13);
+    let allowed = cluster.state.feature_level.replace(13);
     assert!(stored(&cluster).is_empty(), "the option needs a finished upgrade");
-    cluster.state.kinds_allowed = allowed;
+    cluster.state.feature_level = allowed;
 
     let task = cluster.newest("web").number;
     cluster

@@ -309,9 +309,9 @@ fn other_nodes_pass_on_udp_and_ports_at_one_address_and_no_firewall_opens_for_lo
     );
     cluster.run("beside", with(vec![port(81, false, Some("127.0.0.2"))]));
     // Only an earlier release has accepted such a conflict.
-    let newest = cluster.state.kinds_allowed.replace(8);
+    let newest = cluster.state.feature_level.replace(8);
     cluster.run("everywhere", with(vec![port(81, false, None)]));
-    cluster.state.kinds_allowed = newest;
+    cluster.state.feature_level = newest;
     assert!(cluster.unplaced().keys().eq(["everywhere"]));
     cluster.add(2);
     cluster.apply(Command::ServiceRemove("everywhere".into()));

@@ -19,7 +19,7 @@ use disco_model::{
 /// n1 is the manager, and only n3 has an Arm processor.
 fn mixed() -> Cluster {
     let mut cluster = Cluster::new(3);
-    cluster.apply(Command::KindsAllow(8));
+    cluster.apply(Command::FeatureLevelRaise(8));
     for (node, architecture) in [(1, "x86_64"), (2, "x86_64"), (3, "aarch64")] {
         cluster.apply(Command::NodeArchitecture {
             node: NodeId(node),

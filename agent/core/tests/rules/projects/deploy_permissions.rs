@@ -436,7 +436,7 @@ fn another_project_uses_the_role_of_the_nodes_only_for_the_bucket_of_the_first_o
             ..Declaration::default()
         }
     };
-    assert_eq!(with("own").kind(), 8, "earlier releases refuse a bucket without a key");
+    assert_eq!(with("own").feature_level(), 8, "earlier releases refuse a bucket without a key");
     let mut world = World::new();
     let plain = deployer(&blog(), "");
     assert!(

@@ -428,7 +428,7 @@ fn the_number_of_projects_is_limited_and_a_key_creates_a_project() {
 fn before_upgrade(mut world: World) -> World {
     let snapshot = world.disk.snapshot.as_mut().expect("a new cluster has a snapshot");
     let mut state = State::decode(&snapshot.data).expect("the snapshot can be decoded");
-    (state.kinds_allowed, state.kinds_in_use) = (None, 5);
+    (state.feature_level, state.feature_level_in_use) = (None, 5);
     snapshot.data = Arc::new(state.encode());
     let mut world = world.restart();
     world.advance(3_000);
@@ -446,7 +446,7 @@ fn a_second_project_is_refused_until_the_upgrade_is_finished() {
     apply(&mut world, "/", "one", declares(&[("web", spec("first", 1))], &[]));
     let state = world.replica.state();
     assert_eq!(
-        (state.kinds_in_use, &state.projects),
+        (state.feature_level_in_use, &state.projects),
         (5, &None),
         "the refused change must not reach the log"
     );

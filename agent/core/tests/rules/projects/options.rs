@@ -198,10 +198,10 @@ fn after_an_upgrade_only_what_the_deployed_version_declares_is_reset() {
         cluster.apply(Command::Declare { version, declaration: with(settings).into() });
     };
     let beating = SettingsChange { heartbeat: Some("https://b.org/".into()), ..Default::default() };
-    cluster.state.kinds_allowed = Some(13);
+    cluster.state.feature_level = Some(13);
     declare(cluster, Some("1"), notifying("https://a.org/"));
     declare(cluster, Some("2"), beating.clone());
-    cluster.apply(Command::KindsAllow(14));
+    cluster.apply(Command::FeatureLevelRaise(14));
 
     // The leader reports the declaration of the deployed version again.
     declare(cluster, None, beating);

@@ -221,9 +221,11 @@ fn the_script_of_a_release_gets_no_second_writer_by_an_upgrade() {
     apply(&mut world, draft("a", &[]), vec![("db".into(), db.clone())]);
     let state = world.replica.state();
     let stored = state.script.current().expect("there is a version");
-    for (kind, may_start_first) in [(stored.kind, true), (None, false)] {
-        state
-            .clear_options_newer_than_version(Some(&ModuleSet { kind, ..stored.clone() }), &mut db);
+    for (feature_level, may_start_first) in [(stored.feature_level, true), (None, false)] {
+        state.clear_options_newer_than_version(
+            Some(&ModuleSet { feature_level, ..stored.clone() }),
+            &mut db,
+        );
         assert_eq!((db.update.start_first, db.may_start_first()), (true, may_start_first));
     }
 }
@@ -241,7 +243,7 @@ fn the_version_of_a_release_may_go_on_sharing_a_folder_with_docker() {
     cluster.state.script = world.replica.state().script.clone();
     let node = cluster.newest("db").node;
     assert!(cluster.state.orders_of(node)[0].is_only_writer);
-    cluster.state.script.versions[0].kind = Some(9);
+    cluster.state.script.versions[0].feature_level = Some(9);
     assert!(!cluster.state.orders_of(node)[0].is_only_writer);
 }
 
@@ -472,7 +474,7 @@ fn ten_times_an_ordinary_home_fits_once_the_upgrade_is_finished() {
     );
 
     // A member with the last release refuses the 129th service, so this one must, too.
-    before.kinds_allowed = Some(7);
+    before.feature_level = Some(7);
     let set =
         |n| proposal(Command::ServiceSet { name: format!("s{n}"), spec: Box::new(spec("a", 0)) });
     assert_eq!(
@@ -533,7 +535,7 @@ fn a_batch_gives_nobody_a_further_permission_and_a_refused_one_changes_nothing()
     for (sender, last, expected) in [
         (Principal::Admin, restart("nothing"), "not_found"),
         (Principal::Admin, WriteOp::NodeRemove(node), "invalid"),
-        (Principal::Admin, WriteOp::Command(Command::KindsAllow(99)), "invalid"),
+        (Principal::Admin, WriteOp::Command(Command::FeatureLevelRaise(99)), "invalid"),
         (Principal::Admin, WriteOp::Batch(Vec::new()), "invalid"),
         (script, restart("shop-web"), "denied"),
         (deployer.clone(), restart("blog/web"), "denied"),

@@ -8,7 +8,7 @@ use crate::{
 use disco_model::{
     base::ids::NodeId,
     cluster::condition::NodeCondition,
-    command::{Command, KINDS_KNOWN, ProjectChange},
+    command::{Command, FEATURE_LEVEL_MAX, ProjectChange},
     network::public::{PublicName, PublicSpec},
     projects::project::ProjectName,
     services::{
@@ -381,12 +381,12 @@ fn servers_and_workers_without_restart_come_back() {
 #[test]
 fn a_service_that_runs_at_the_upgrade_comes_back_but_a_finished_job_does_not() {
     let mut cluster = Cluster::new(1);
-    cluster.state.kinds_allowed = Some(13);
+    cluster.state.feature_level = Some(13);
     cluster.run("worker", job("work"));
     cluster.run("mailing", job("send"));
     let mailing = cluster.newest("mailing").number;
     ends(&mut cluster, mailing, ProcessExit::Code(0), TaskState::Exited);
-    cluster.apply(Command::KindsAllow(KINDS_KNOWN));
+    cluster.apply(Command::FeatureLevelRaise(FEATURE_LEVEL_MAX));
 
     for (service, policy) in [("worker", "on-failure"), ("mailing", "auto")] {
         cluster.run(service, without_restart("two"));

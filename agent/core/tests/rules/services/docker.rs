@@ -155,8 +155,8 @@ fn a_link_waits_for_all_dockers_and_never_guesses_between_two_containers() {
 }
 
 #[test]
-fn a_container_needs_kind_8_and_a_permission() {
-    assert_eq!(in_docker(None).kind(), 8);
+fn a_container_needs_level_8_and_a_permission() {
+    assert_eq!(in_docker(None).feature_level(), 8);
     let refusal = Permissions::default()
         .check_service("db", &in_docker(None), None)
         .expect_err("containers belong to no project");

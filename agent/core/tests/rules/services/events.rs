@@ -14,7 +14,7 @@ use disco_model::{
         admin::{CertificateRequester, PublicKey},
         node::MachineBoot,
     },
-    command::{Command, KINDS_KNOWN},
+    command::{Command, FEATURE_LEVEL_MAX},
     io::StoredState,
     projects::{
         project::ProjectName,
@@ -100,7 +100,7 @@ fn a_crash_loop_displaces_only_its_own_events() {
 }
 
 #[test]
-fn older_events_go_by_age_and_stay_only_from_kind_9_on() {
+fn older_events_go_by_age_and_stay_only_from_level_9_on() {
     let mut cluster = after_a_crash();
     scale_often(&mut cluster, 3 * EVENTS_KEPT);
     assert!(has(&cluster, "the reason"));
@@ -109,7 +109,7 @@ fn older_events_go_by_age_and_stay_only_from_kind_9_on() {
     assert_eq!((has(&cluster, "the reason"), ids(&cluster).len()), (false, EVENTS_KEPT));
 
     let mut cluster = after_a_crash();
-    cluster.state.kinds_allowed = Some(8);
+    cluster.state.feature_level = Some(8);
     scale_often(&mut cluster, EVENTS_KEPT);
     assert_eq!((has(&cluster, "the reason"), ids(&cluster).len()), (false, EVENTS_KEPT));
 }
@@ -118,9 +118,9 @@ fn anna() -> PublicKey {
     PublicKey(vec![7; 32])
 }
 
-/// A node of a release that knows these kinds, with the administrator `anna`.
-fn world_with_anna(kinds_known: u32) -> World {
-    let build = BuildFeatures { newest_log_version: kinds_known, ..BuildFeatures::default() };
+/// A node of a release with this feature level, with the administrator `anna`.
+fn world_with_anna(feature_level: u32) -> World {
+    let build = BuildFeatures { feature_level, ..BuildFeatures::default() };
     let now = Now { mono: 1000, wall: 1_000_000 };
     let config = Config { build, ..config(true) };
     let mut world = World::boot(config, StoredState::default(), now, Default::default());
@@ -148,9 +148,9 @@ fn author<'a>(world: &'a World, name: &str) -> Option<&'a str> {
 }
 
 #[test]
-fn events_name_the_certificate_that_caused_them_from_kind_13_on() {
-    for (kinds_known, expected) in [(KINDS_KNOWN, Some("anna")), (12, None)] {
-        let mut world = world_with_anna(kinds_known);
+fn events_name_the_certificate_that_caused_them_from_level_13_on() {
+    for (feature_level, expected) in [(FEATURE_LEVEL_MAX, Some("anna")), (12, None)] {
+        let mut world = world_with_anna(feature_level);
         world.set("web", spec("a", 1));
         assert_eq!(author(&world, "service.updated"), None, "a script is no person");
 
@@ -182,7 +182,7 @@ fn the_events_of_a_declaration_name_who_asked_for_its_version() {
     };
     let modules = |text: &str| Command::ModulesPut([("cluster.js".into(), text.into())].into());
 
-    let mut world = world_with_anna(KINDS_KNOWN);
+    let mut world = world_with_anna(FEATURE_LEVEL_MAX);
     let files = [("cluster.js".into(), "a".into())].into();
     let draft = Box::new(VersionDraft { files, ..VersionDraft::default() });
     write_as_anna(&mut world, WriteOp::Apply { project: ProjectName::FIRST, draft });

@@ -243,13 +243,13 @@ fn a_version_keeps_its_failed_task_and_the_rollbacks_to_it() {
 }
 
 #[test]
-fn an_event_says_which_kind_of_update_it_begins_from_kind_14_on() {
+fn an_event_says_which_kind_of_update_it_begins_from_level_14_on() {
     use disco_model::event::UpdateKind::{Deploy, Restart, Rollback};
-    for (kinds_allowed, expected) in
+    for (feature_level, expected) in
         [(13, vec![]), (14, vec![Deploy, Deploy, Restart, Rollback, Deploy, Rollback])]
     {
         let mut site = Site::new(1);
-        site.cluster.state.kinds_allowed = Some(kinds_allowed);
+        site.cluster.state.feature_level = Some(feature_level);
         site.apply(&[("web", &container("first", 1))]);
         site.apply(&[("web", &container("a", 1))]);
         site.cluster.apply(Command::ServiceRestart("web".into()));
@@ -262,7 +262,7 @@ fn an_event_says_which_kind_of_update_it_begins_from_kind_14_on() {
         assert_eq!(Vec::from_iter(state.events.iter().filter_map(|it| it.begins)), expected);
         let has_records = (state.script.versions.iter())
             .any(|version| version.rollbacks.is_some() || version.failed_tasks.is_some());
-        assert_eq!(has_records, kinds_allowed == 14);
+        assert_eq!(has_records, feature_level == 14);
     }
 }
 

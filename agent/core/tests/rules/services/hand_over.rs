@@ -131,11 +131,11 @@ fn an_update_makes_a_new_container_even_during_a_restart() {
 #[test]
 fn the_host_name_that_an_earlier_release_gave_stays() {
     let mut cluster = Cluster::new(1);
-    let kinds = cluster.state.kinds_allowed.replace(7);
+    let level = cluster.state.feature_level.replace(7);
     cluster.set("web", with("a", &["data"]));
     cluster.settle();
     let first = wanted(&cluster, "web")[0].clone();
-    cluster.state.kinds_allowed = kinds;
+    cluster.state.feature_level = level;
     assert_eq!(order(&cluster, &first).hostname_suffix, None);
     for program in ["b", "c"] {
         cluster.set("web", with(program, &["data"]));

@@ -251,7 +251,7 @@ fn snapshots_with_and_without_services_are_read_without_loss() {
     let mut old = vec![1, 0x80 | BEFORE_SERVICES as u8];
     old.extend_from_slice(&whole[first..1 + items.position()]);
     let expected = State {
-        kinds_allowed: None,
+        feature_level: None,
         admins: None,
         addresses: None,
         isolates_builds: None,

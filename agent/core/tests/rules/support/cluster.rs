@@ -13,7 +13,7 @@ use disco_model::{
         limits::ORDER_WAITS_MS,
     },
     cluster::node::NodeState,
-    command::{Command, JoiningNode, KINDS_KNOWN, Proposal},
+    command::{Command, FEATURE_LEVEL_MAX, JoiningNode, Proposal},
     network::table::NetworkAttachment,
     services::{
         condition::Condition,
@@ -56,7 +56,7 @@ fn joiner(id: u64, memory: u64) -> JoiningNode {
         memory,
         labels: BTreeMap::new(),
         instance: None,
-        newest_known_kind: KINDS_KNOWN,
+        feature_level: FEATURE_LEVEL_MAX,
     }
 }
 

@@ -17,7 +17,7 @@ pub use disco_model::{
         settings::SettingsChange,
         token::JoinCredential,
     },
-    command::{Command, JoiningNode, KINDS_KNOWN, Proposal},
+    command::{Command, FEATURE_LEVEL_MAX, JoiningNode, Proposal},
     machines::instance::{EndReason, InstanceDesired, InstanceState},
     services::{
         service::{PortSpec, ServiceSpec, USER_NUMBERS},
@@ -44,7 +44,7 @@ pub fn joiner(id: u64) -> JoiningNode {
         memory: 1 << 30,
         labels: BTreeMap::new(),
         instance: None,
-        newest_known_kind: KINDS_KNOWN,
+        feature_level: FEATURE_LEVEL_MAX,
     }
 }
 

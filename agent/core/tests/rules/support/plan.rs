@@ -18,7 +18,7 @@ pub use disco_model::{
         node::{NodeRecord, NodeState, Role},
         settings::BelowMin,
     },
-    command::{Command, JoiningNode, KINDS_KNOWN},
+    command::{Command, FEATURE_LEVEL_MAX, JoiningNode},
     machines::instance::{
         EndReason, InstanceDesired, InstanceObservation, InstanceRecord, InstanceState, parameter,
     },
@@ -52,7 +52,7 @@ pub fn node(id: u64, state: NodeState, member: Option<u64>) -> NodeRecord {
         instance: Some(format!("i-{id}")),
         joined_ms: id,
         lost_reason: String::new(),
-        newest_known_kind: KINDS_KNOWN,
+        feature_level: FEATURE_LEVEL_MAX,
         admitted_role: Role::Manager,
         since_ms: 9_000_000,
         has_joined_raft: member.is_some(),
@@ -85,7 +85,7 @@ pub fn play(nodes: &[(u64, NodeState, Option<u64>)], voters: &[u64], learners: &
         memory: 1,
         labels: BTreeMap::new(),
         instance: None,
-        newest_known_kind: KINDS_KNOWN,
+        feature_level: FEATURE_LEVEL_MAX,
     };
     let mut state = State::genesis(ClusterId(1), "c".into(), vec![], first, 1_000);
     let mut observed = LeaderObservations::new(0);

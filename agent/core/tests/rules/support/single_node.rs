@@ -127,7 +127,7 @@ pub fn config(originate: bool) -> Config {
         authority: Some(CertificateAuthority::lets_encrypt()),
         on_stop: Default::default(),
         build: Default::default(),
-        rollback_log_version: None,
+        rollback_feature_level: None,
         task_users: TaskUsers::Own,
         lacks_memory_controller: false,
         offer: Default::default(),

@@ -106,7 +106,7 @@ fn a_restored_volume_is_filled_before_its_first_run() {
 #[test]
 fn volumes_of_the_last_release_are_filled_unless_they_wait_for_their_first_run() {
     let mut cluster = Cluster::new(3);
-    cluster.state.kinds_allowed = Some(7);
+    cluster.state.feature_level = Some(7);
     cluster.set("db", with("a", &["data"]));
     cluster.set("idle", with("a", &["unused"]));
     cluster.settle();
@@ -120,7 +120,7 @@ fn volumes_of_the_last_release_are_filled_unless_they_wait_for_their_first_run()
     );
     assert_eq!(["db", "new"].map(|service| is_guarded(&cluster, service)), [true, false]);
 
-    cluster.apply(Command::KindsAllow(8));
+    cluster.apply(Command::FeatureLevelRaise(8));
     cluster.set("idle", with("a", &["unused"]));
     cluster.plan();
     assert_eq!(

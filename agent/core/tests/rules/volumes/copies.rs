@@ -332,7 +332,7 @@ fn until_an_upgrade_is_finished_repositories_are_replaced_and_deleted_whole() {
         cluster.problems(),
         ["backups to s3://b need a key: the secret `s3` is not set: `disco secret set s3`"]
     );
-    cluster.state.kinds_allowed = Some(8);
+    cluster.state.feature_level = Some(8);
     for repository in 2..=4 {
         cluster.advance(61 * DAY_MS);
         assert_eq!(

@@ -166,12 +166,12 @@ fn a_restore_goes_back_to_a_sound_copy_and_only_another_name_takes_a_damaged_one
 
 #[test]
 fn a_restored_volume_still_names_its_backup_after_the_time_was_set_back() {
-    for (kinds_allowed, is_corrected) in [(12, false), (13, true)] {
+    for (feature_level, is_corrected) in [(12, false), (13, true)] {
         let mut cluster = with_db();
         let at_ms = copy_of(&mut cluster, 5);
         let volumes = cluster.state.volumes.as_mut().expect("there is a volume");
         volumes.by_name.get_mut("data").expect("it exists").restored_ms = Some(at_ms);
-        cluster.state.kinds_allowed = Some(kinds_allowed);
+        cluster.state.feature_level = Some(feature_level);
 
         cluster.apply(Command::ClockSetBack(at_ms - DAY_MS / 2));
         let restored_ms = cluster.state.volume("data").and_then(|volume| volume.restored_ms);

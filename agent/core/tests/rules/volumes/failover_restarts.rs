@@ -183,7 +183,7 @@ fn neither_volume_restore_nor_a_cluster_amid_its_upgrade_restarts_a_caller() {
     assert_eq!(restarts_since(&cluster, &before), [""; 0]);
 
     let mut cluster = deployed();
-    cluster.state.kinds_allowed = Some(12);
+    cluster.state.feature_level = Some(12);
     assert_eq!(restarts_of_a_failover(&mut cluster), [""; 0]);
 }
 
@@ -191,9 +191,9 @@ fn neither_volume_restore_nor_a_cluster_amid_its_upgrade_restarts_a_caller() {
 fn a_service_of_an_earlier_release_counts_as_deployed_at_the_upgrade() {
     for (has_newer_backup, restarts) in [(false, 1), (true, 0)] {
         let mut cluster = stack(1024);
-        cluster.state.kinds_allowed = Some(12);
+        cluster.state.feature_level = Some(12);
         cluster.run("web", calling_db());
-        cluster.apply(Command::KindsAllow(13));
+        cluster.apply(Command::FeatureLevelRaise(13));
         if has_newer_backup {
             back_up(&mut cluster);
         }

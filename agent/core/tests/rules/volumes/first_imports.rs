@@ -192,6 +192,6 @@ fn neither_a_run_nor_a_cluster_in_an_upgrade_notes_imports() {
     let orders = site.cluster.state.orders_of(site.cluster.newest("db").node);
     assert_eq!(Vec::from_iter(orders.iter().map(|order| order.notes_imports)), [true, false]);
 
-    site.cluster.state.kinds_allowed = Some(13);
+    site.cluster.state.feature_level = Some(13);
     assert!(!order_of(&site, "db").notes_imports);
 }

@@ -388,17 +388,17 @@ fn a_restored_or_moved_volume_is_not_new() {
 #[test]
 fn an_upgrade_makes_no_volume_new_and_an_unchanged_apply_restarts_nothing() {
     let mut site = Site::new(1);
-    site.cluster.state.kinds_allowed = Some(12);
+    site.cluster.state.feature_level = Some(12);
     let db = database("db");
     let described = || "describe db {\"start_period_ms\":20000}".to_owned();
     site.begin_in(described(), &[("db", &db)]);
     import(&mut site);
     assert!(db_order(&site).new_volumes.is_empty());
-    assert_eq!(site.cluster.newest("db").last_report.first_start, None, "kind 12 cannot carry it");
+    assert_eq!(site.cluster.newest("db").last_report.first_start, None, "level 12 cannot carry it");
     site.settle();
     let before = db_order(&site);
 
-    assert_eq!(site.cluster.apply(Command::KindsAllow(13)), CommandOutcome::Done);
+    assert_eq!(site.cluster.apply(Command::FeatureLevelRaise(13)), CommandOutcome::Done);
     site.begin_in(described(), &[("db", &db)]);
     site.settle();
     assert_eq!(db_order(&site), before);

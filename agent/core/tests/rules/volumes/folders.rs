@@ -8,7 +8,7 @@ use crate::{
     support::cluster::Cluster,
     volumes::placement::with,
 };
-use disco_core::logic::{kinds, plan, state::CommandOutcome};
+use disco_core::logic::{levels, plan, state::CommandOutcome};
 use disco_model::{
     base::digest::Digest,
     command::{Command, ProjectChange},
@@ -101,7 +101,7 @@ fn declaration(cluster: &Cluster, services: &str, sent: Sent) -> Declaration {
     let scope = if sent.is_restart { "keep-containers\n" } else { "" };
     let set = ModuleSet {
         files: [(MODULE.into(), scope.into())].into(),
-        kind: Some(kinds::SAFE_RESTARTS),
+        feature_level: Some(levels::SAFE_RESTARTS),
         ..ModuleSet::default()
     };
     cluster.state.complete_version(&FIRST, &set, None, &mut declaration);
@@ -212,7 +212,7 @@ fn a_written_file_is_a_problem_only_with_replicas_on_other_nodes() {
         assert!(planned(&cluster, "a=./other@in/./rows", sent).contains("LOST"));
 
         // During an upgrade, a runner may still give each task its own copy.
-        cluster.state.kinds_allowed = Some(13);
+        cluster.state.feature_level = Some(13);
         let plan = planned(&cluster, "a=./rows", Sent { content: 1, ..sent });
         assert!(plan.contains("which an update loses"), "{plan}");
     }

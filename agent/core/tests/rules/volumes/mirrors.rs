@@ -317,8 +317,8 @@ fn upgraded() -> Cluster {
     let mut cluster = mirrored();
     cluster.settle();
     assert_eq!(record(&cluster).1.comparison, None);
-    cluster.state.kinds_allowed = Some(9);
-    assert_eq!(cluster.apply(Command::KindsAllow(10)), CommandOutcome::Done);
+    cluster.state.feature_level = Some(9);
+    assert_eq!(cluster.apply(Command::FeatureLevelRaise(10)), CommandOutcome::Done);
     cluster
 }
 
@@ -498,7 +498,7 @@ fn no_resync_puts_an_older_writers_zeros_over_data_until_a_person_chooses() {
     for fault in [Fault::WriterRestarted, Fault::TakenOver, Fault::ResyncCutShort] {
         let mut unfinished = mirrored();
         unfinished.settle();
-        unfinished.state.kinds_allowed = Some(9);
+        unfinished.state.feature_level = Some(9);
         for mut cluster in [upgraded(), unfinished] {
             for _leader in 0..2 {
                 cluster.observed.mirrors = Default::default();

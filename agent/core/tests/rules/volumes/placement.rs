@@ -5,7 +5,7 @@ use crate::{
     support::cluster::{Cluster, spec},
     volumes::copies::complete,
 };
-use disco_core::logic::{kinds, plan, plan::PlannedCall, state::CommandOutcome};
+use disco_core::logic::{levels, plan, plan::PlannedCall, state::CommandOutcome};
 use disco_model::{
     base::{digest::Digest, ids::NodeId},
     cluster::node::NodeState,
@@ -311,13 +311,13 @@ fn an_update_that_stops_first_waits_until_the_node_has_the_changed_uploads() {
     // Only a task with a volume must stop first, and only changed files need to be fetched.
     // Managers of an earlier release do not wait, so none does until all are upgraded.
     for (volumes, site, allowed, awaited) in [
-        (&["data"][..], 3, kinds::EARLY_UPLOADS, true),
-        (&["data"], 3, kinds::EARLY_UPLOADS - 1, false),
-        (&["data"], 2, kinds::EARLY_UPLOADS, false),
-        (&[], 3, kinds::EARLY_UPLOADS, false),
+        (&["data"][..], 3, levels::EARLY_UPLOADS, true),
+        (&["data"], 3, levels::EARLY_UPLOADS - 1, false),
+        (&["data"], 2, levels::EARLY_UPLOADS, false),
+        (&[], 3, levels::EARLY_UPLOADS, false),
     ] {
         let mut cluster = Cluster::new(1);
-        cluster.state.kinds_allowed = Some(allowed);
+        cluster.state.feature_level = Some(allowed);
         cluster.set("web", with_uploads("a", volumes, [1, 2]));
         cluster.settle();
         cluster.set("web", with_uploads("b", volumes, [1, site]));
@@ -629,7 +629,7 @@ fn each_service_of_a_renamed_stack_is_paired_with_its_own_data() {
 
     let kept_if_undeclared = old.map(|(name, _)| name.to_owned()).into();
     let scope = VersionScope { kept_if_undeclared, ..VersionScope::default() };
-    files.kind = Some(9);
+    files.feature_level = Some(9);
     files.files.insert(disco_model::projects::scope::MODULE.to_owned(), scope.serialize());
     assert_eq!(left(&old, &files), [""; 0], "the user keeps the other stack");
 }

@@ -10,7 +10,7 @@ use crate::{
 };
 use disco_model::{
     base::ids::NodeId,
-    command::KINDS_KNOWN,
+    command::FEATURE_LEVEL_MAX,
     volumes::{
         backup_options::{BackupOptions, NIGHTLY, VolumeBackupOptions},
         copies::BackupRecord,
@@ -82,10 +82,10 @@ fn hourly_backups_and_those_of_an_earlier_release_are_not_thinned() {
     assert!(run(&mut every(Some(HOUR_MS)), 24, 5).is_empty());
 
     let cluster = &mut every(Some(EVERY_MS));
-    cluster.state.kinds_allowed = Some(11);
+    cluster.state.feature_level = Some(11);
     assert!(run(cluster, 24, 5).is_empty());
     let upgraded_ms = cluster.state.stamp_ms;
-    cluster.state.kinds_allowed = Some(KINDS_KNOWN);
+    cluster.state.feature_level = Some(FEATURE_LEVEL_MAX);
     assert!(run(cluster, 24, 5).into_iter().min() > Some(upgraded_ms));
 }
 

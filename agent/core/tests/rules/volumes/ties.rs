@@ -4,7 +4,7 @@ use crate::{
     support::cluster::Cluster,
     volumes::placement::{bring_back, with},
 };
-use disco_core::logic::{kinds, plan, plan::PlannedCall, state::CommandOutcome};
+use disco_core::logic::{levels, plan, plan::PlannedCall, state::CommandOutcome};
 use disco_model::{
     base::ids::{MemberId, NodeId},
     command::{Command, ProjectChange},
@@ -240,14 +240,14 @@ fn the_plan_warns_of_a_path_on_each_node_that_is_not_mounted() {
 #[test]
 fn a_split_folder_is_a_problem_and_keeps_its_replicas_until_it_is_joined() {
     let mut cluster = Cluster::new(3);
-    cluster.state.kinds_allowed = Some(kinds::TIES - 1);
+    cluster.state.feature_level = Some(levels::TIES - 1);
     cluster.set("web", compose(2, &["/up"]));
     for node in [NodeId(1), NodeId(2)] {
         cluster.apply(Command::TaskPlace { service: "web".into(), version: 1, node });
     }
     cluster.files = vec![(1, "/up"), (2, "/up"), (3, "/up")];
     cluster.settle();
-    cluster.apply(Command::KindsAllow(kinds::TIES));
+    cluster.apply(Command::FeatureLevelRaise(levels::TIES));
     wait(&mut cluster, 70);
     assert_eq!(cluster.state.last_task, 2, "the upgrade replaces no task");
     assert_eq!(deploy(&mut cluster), [1, 1, 0]);
@@ -282,12 +282,12 @@ fn a_service_stays_with_its_host_until_an_option_lets_it_go() {
 fn a_service_from_before_the_upgrade_keeps_its_failover_and_returns_to_its_host() {
     for (tie, spec) in tied_to_host() {
         let mut cluster = Cluster::new(2);
-        cluster.state.kinds_allowed = Some(kinds::TIES - 1);
+        cluster.state.feature_level = Some(levels::TIES - 1);
         cluster.set("web", spec);
         cluster.apply(Command::TaskPlace { service: "web".into(), version: 1, node: NodeId(2) });
         cluster.settle();
         assert_eq!(deploy(&mut cluster), [0, 1], "{tie}");
-        cluster.apply(Command::KindsAllow(kinds::TIES));
+        cluster.apply(Command::FeatureLevelRaise(levels::TIES));
         assert_eq!(deploy(&mut cluster), [0, 1], "{tie}");
         cluster.lose(NodeId(2));
         wait(&mut cluster, 3);
@@ -352,7 +352,7 @@ fn no_tie_refuses_a_move_that_an_earlier_release_may_have_logged() {
     for mount in ["/photos:ro", "/run/db:ro"] {
         let mut cluster = grown(compose(1, &["data", mount]), &[(1, "/photos")]);
         assert!(refusal(&mut cluster, move_to_n2("data")).contains("web cannot run on n2"));
-        cluster.state.kinds_allowed = Some(kinds::TIES - 1);
+        cluster.state.feature_level = Some(levels::TIES - 1);
         assert_eq!(cluster.apply(move_to_n2("data")), CommandOutcome::Done);
         assert!(cluster.state.moving().is_some());
     }

@@ -6,7 +6,7 @@
 //! A *history* is one run of the simulator, or the record of all requests and answers in that run.
 
 use crate::{
-    cluster::time::KIND_OF_TIME,
+    cluster::time::TIME_LEVEL,
     counts::Count,
     linear::Act,
     mutants::Mutant,
@@ -145,7 +145,7 @@ impl World {
         // Return false until the upgrade from an earlier release is finished. Before that, the
         // cluster remembers only a fixed number of clients, so a crowd of other clients would
         // rightly make it forget this client.
-        replica.state().allows(KIND_OF_TIME)
+        replica.state().allows(TIME_LEVEL)
             && replica.state().kv.get(&pending.key).is_some_and(|record| record.value == *value)
     }
 

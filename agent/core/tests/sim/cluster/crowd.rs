@@ -18,7 +18,7 @@ use disco_model::{
 use std::rc::Rc;
 
 /// The number of clients in the crowd. It exceeds `CLIENTS_MAX_BEFORE`, which is how many clients a
-/// cluster remembers until commands of kind 6 are allowed.
+/// cluster remembers until commands of feature level 6 are allowed.
 const CROWD: u64 = 300;
 /// How long the crowd has for its writes. It is long enough for all answers, but ends before the
 /// waiting client stops retrying.

@@ -16,7 +16,7 @@ use crate::{
 use disco_model::{
     base::ids::{NodeId, RequestId},
     cluster::node::Role,
-    command::{Command, JoiningNode, KINDS_KNOWN},
+    command::{Command, FEATURE_LEVEL_MAX, JoiningNode},
     machines::instance::InstanceDesired,
     query::{Principal, Request, WriteOp},
 };
@@ -169,7 +169,7 @@ impl World {
             memory: CLAIMED_MEMORY,
             labels: Default::default(),
             instance: None,
-            newest_known_kind: KINDS_KNOWN,
+            feature_level: FEATURE_LEVEL_MAX,
         };
         let to = self.leader().or_else(|| self.any_host());
         let body = Rc::new(Body::Ask(Request::Join { token: shown(secret), node }));

@@ -145,7 +145,7 @@ impl World {
         self.machines[host].moved_to = Some(address);
         self.machines[host].identity = self.machines[original].identity.clone();
         self.machines[host].certificate_files = self.machines[original].certificate_files.clone();
-        self.machines[host].kinds_known = self.machines[original].kinds_known;
+        self.machines[host].feature_level = self.machines[original].feature_level;
         self.restore(host, self.backup_of(original));
         self.boot_later(host);
         self.counts.add(Count::DoubledDisks);

@@ -25,9 +25,9 @@ use disco_model::{
 };
 use std::{collections::BTreeMap, rc::Rc};
 
-/// Once this kind of command is allowed, the cluster can set its time back, and it forgets clients
-/// by their age.
-pub const KIND_OF_TIME: u32 = 6;
+/// From this feature level on, the cluster can set its time back, and it forgets clients by their
+/// age.
+pub const TIME_LEVEL: u32 = 6;
 /// The longest time for which new entries are allowed to get the same time stamp.
 const STILL_MS_MAX: u64 = 15_000;
 /// Clocks that differ by at most this much are treated as equal. Messages and entries may be
@@ -142,7 +142,7 @@ impl World {
     /// a cluster of an earlier release simply follows its leader's clock.
     fn keeps_time(&self, host: usize) -> bool {
         !self.options.older_build
-            || self.replica(host).is_some_and(|replica| replica.state().allows(KIND_OF_TIME))
+            || self.replica(host).is_some_and(|replica| replica.state().allows(TIME_LEVEL))
     }
 
     /// Checks that time stamps advance, and that they jump ahead only to a time shown by the clocks

@@ -10,7 +10,7 @@ use crate::{
 use disco_core::logic::state::State;
 use disco_model::{
     cluster::node::{NodeRecord, NodeState},
-    command::{KINDS_BEFORE_CEILING, KINDS_KNOWN},
+    command::{FEATURE_LEVEL_IMPLICIT, FEATURE_LEVEL_MAX},
     io::Input,
 };
 
@@ -21,24 +21,25 @@ const TRIAL_MS: (u64, u64) = (500, 5_000);
 
 impl World {
     /// Returns the program that a new machine gets: the newest one that runs in the cluster. A
-    /// program is identified by the newest kind of command that it knows.
+    /// program is identified by its feature level.
     pub fn newest_program(&self) -> u32 {
-        let first = if self.options.older_build { KINDS_BEFORE_CEILING } else { KINDS_KNOWN };
+        let first =
+            if self.options.older_build { FEATURE_LEVEL_IMPLICIT } else { FEATURE_LEVEL_MAX };
         let running = (0..self.machines.len())
             .filter(|host| self.is_up(*host))
-            .map(|host| self.machines[host].kinds_known);
+            .map(|host| self.machines[host].feature_level);
         running.max().unwrap_or(first)
     }
 
     pub fn upgrade(&mut self, host: usize) {
-        if self.machines[host].kinds_known == KINDS_KNOWN || !self.is_up(host) {
+        if self.machines[host].feature_level == FEATURE_LEVEL_MAX || !self.is_up(host) {
             return;
         }
         self.counts.add(Count::ProgramsReplaced);
         self.note(21, host as u64, || format!("n{host} gets a newer program"));
         let machine = &mut self.machines[host];
-        machine.trial = Some(Trial { before: machine.kinds_known, begun: false });
-        machine.kinds_known = KINDS_KNOWN;
+        machine.trial = Some(Trial { before: machine.feature_level, begun: false });
+        machine.feature_level = FEATURE_LEVEL_MAX;
         self.stop_process(host);
         self.later(DOWN_MS, Event::Boot { host });
     }
@@ -54,7 +55,7 @@ impl World {
                 self.later(TRIAL_MS, Event::Confirm { host, life });
             }
             Some(trial) => {
-                machine.kinds_known = trial.before;
+                machine.feature_level = trial.before;
                 machine.trial = None;
                 self.counts.add(Count::ProgramsReturned);
             }
@@ -84,20 +85,22 @@ impl World {
     }
 
     /// Returns the reason why the upgrade is not complete, if there is one. Either a node has
-    /// missed the upgrade, or every node runs the newer build but the ceiling has not been raised.
+    /// missed the upgrade, or every node runs the newer build but the feature level has not been
+    /// raised.
     pub fn missing_upgrade(&self, leader: usize) -> Option<String> {
         let state = self.replica(leader)?.state();
         if let Some(node) = outdated(state) {
             return Some(format!("node {} has missed the upgrade", node.id));
         }
-        let all_new = state.nodes.values().all(|node| node.newest_known_kind == KINDS_KNOWN);
-        (all_new && state.kinds_allowed() < KINDS_KNOWN)
+        let all_new = state.nodes.values().all(|node| node.feature_level == FEATURE_LEVEL_MAX);
+        (all_new && state.feature_level() < FEATURE_LEVEL_MAX)
             .then(|| "every node runs the newer build, but the upgrade is not finished".into())
     }
 }
 
 fn outdated(state: &State) -> Option<&NodeRecord> {
-    state.nodes.values().find(|node| {
-        node.state != NodeState::Lost && node.newest_known_kind < state.kinds_allowed()
-    })
+    state
+        .nodes
+        .values()
+        .find(|node| node.state != NodeState::Lost && node.feature_level < state.feature_level())
 }

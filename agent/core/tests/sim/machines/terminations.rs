@@ -31,9 +31,8 @@ const MEMORY_COUNTS_MAX: u64 = 4 << 30;
 /// The time stamps of entries that are committed together rarely differ by more than this.
 const COMMITTED_TOGETHER_MS: u64 = 500;
 
-/// Once this kind of command is allowed, a refused launch no longer counts towards the hourly
-/// limit.
-const KIND_OF_REFUSALS: u32 = 6;
+/// From this feature level on, a refused launch no longer counts towards the hourly limit.
+const REFUSALS_LEVEL: u32 = 6;
 
 #[derive(Default)]
 pub struct Machines {
@@ -283,7 +282,7 @@ fn is_gone(operation: OperationId, state: InstanceState, cloud: &Cloud) {
 /// Checks that a refused launch does not count towards the hourly limit.
 fn check_refusal(before: &Before, after: &State, operation: OperationId, cloud: &Cloud) {
     // Until their upgrade is finished, clusters of earlier releases count refused launches.
-    if !after.allows(KIND_OF_REFUSALS) {
+    if !after.allows(REFUSALS_LEVEL) {
         return;
     }
     let Some((instance, ..)) = before.about.as_ref() else {

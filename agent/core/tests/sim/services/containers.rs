@@ -15,7 +15,7 @@ use crate::{
     volumes::leases::Restores,
     world::{Event, World},
 };
-use disco_core::logic::{kinds::HISTORY, state::State};
+use disco_core::logic::{levels::HISTORY, state::State};
 use disco_model::{
     base::ids::NodeId,
     cluster::node::{NodeRecord, NodeState},

@@ -9,7 +9,7 @@ use crate::{
     world::{Event, World},
 };
 use disco_core::logic::{
-    kinds,
+    levels,
     state::{CommandOutcome, State},
 };
 use disco_model::{
@@ -180,7 +180,7 @@ pub fn a_node_breaks(world: &mut World) {
         };
         match free_services(state).find(|service| is_starting(service) && has_place(service)) {
             // Until an upgrade is finished, the state cannot tell a failed start from a crash.
-            Some(_) if world.now >= end && !knows && state.kinds_allowed() < kinds::CODES => break,
+            Some(_) if world.now >= end && !knows && state.feature_level() < levels::CODES => break,
             Some(service) => assert!(
                 world.now < end,
                 "violation: a task of {} stays on n{host}, which cannot start it",

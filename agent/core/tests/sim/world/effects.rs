@@ -787,7 +787,7 @@ impl World {
             }
             self.checkers.machines.committed(index, proposal, &self.cloud);
         }
-        self.checkers.logs.ceiling_at(replica.applied(), replica.state().kinds_allowed());
+        self.checkers.logs.level_at(replica.applied(), replica.state().feature_level());
         if self.options.projects {
             self.checkers.replayed.catch_up(replica.applied(), replica.state());
         }

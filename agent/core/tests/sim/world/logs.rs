@@ -27,9 +27,8 @@ const ENTRIES_KEPT: usize = 16_384;
 #[derive(Default)]
 pub struct Logs {
     committed: BTreeMap<u64, Committed>,
-    /// The ceiling (the newest kind of command that later entries are allowed to contain), keyed by
-    /// the log index at which it changed.
-    ceilings: BTreeMap<u64, u32>,
+    /// The cluster's feature level, keyed by the log index at which it changed.
+    levels: BTreeMap<u64, u32>,
     lost: BTreeSet<NodeId>,
 }
 
@@ -40,38 +39,38 @@ struct Committed {
 }
 
 impl Logs {
-    /// Sets the newest kind that the cluster's first program understands.
-    pub fn begins_with(&mut self, kinds: u32) {
-        self.ceilings.insert(0, kinds);
+    /// Sets the newest feature level that the cluster's first program understands.
+    pub fn begins_with(&mut self, level: u32) {
+        self.levels.insert(0, level);
     }
 
-    /// Forgets the ceilings that were set by entries between `kept` and `first`, because these
-    /// entries were lost together with a majority of the voters.
+    /// Forgets the feature levels that were set by entries between `kept` and `first`, because
+    /// these entries were lost together with a majority of the voters.
     pub fn recovered(&mut self, kept: u64, first: u64) {
-        self.ceilings.retain(|index, _| *index <= kept || *index >= first);
+        self.levels.retain(|index, _| *index <= kept || *index >= first);
     }
 
-    /// Records the ceiling of a member that has applied `index`. A snapshot may contain a higher
-    /// ceiling although the checkers never saw the entry that raised it.
-    pub fn ceiling_at(&mut self, index: u64, kinds: u32) {
-        if self.ceilings.range(..=index).next_back().is_none_or(|(_, known)| *known < kinds) {
-            self.ceilings.insert(index, kinds);
+    /// Records the feature level of a member that has applied `index`. A snapshot may contain a
+    /// higher feature level although the checkers never saw the entry that raised it.
+    pub fn level_at(&mut self, index: u64, level: u32) {
+        if self.levels.range(..=index).next_back().is_none_or(|(_, known)| *known < level) {
+            self.levels.insert(index, level);
         }
     }
 
-    fn check_kind(&mut self, index: u64, command: &Command, counts: &mut Counts) {
+    fn check_level(&mut self, index: u64, command: &Command, counts: &mut Counts) {
         let allowed =
-            *self.ceilings.range(..index).next_back().expect("the first ceiling is at index 0").1;
-        if let Command::KindsAllow(kinds) = command {
-            if *kinds > allowed {
-                counts.add(Count::CeilingsRaised);
+            *self.levels.range(..index).next_back().expect("the first level is at index 0").1;
+        if let Command::FeatureLevelRaise(level) = command {
+            if *level > allowed {
+                counts.add(Count::LevelsRaised);
             }
-            self.ceilings.insert(index, allowed.max(*kinds));
+            self.levels.insert(index, allowed.max(*level));
         } else {
-            let kind = command.kind();
+            let level = command.feature_level();
             assert!(
-                kind <= allowed,
-                "violation: a command of kind {kind} at {index}, but the ceiling is {allowed}: \
+                level <= allowed,
+                "violation: a command of level {level} at {index}, but the cluster's is {allowed}: \
                  {command:?}"
             );
         }
@@ -125,7 +124,7 @@ impl Logs {
             proposal.fence.is_none_or(|fence| fence == term),
             "violation: a leader of term {term} proposed {proposal:?}"
         );
-        self.check_kind(index, &proposal.command, counts);
+        self.check_level(index, &proposal.command, counts);
         self.count(&proposal.command, rolls, counts);
         Some(proposal)
     }

@@ -246,8 +246,8 @@ impl World {
     }
 
     fn originate(&mut self) {
-        let kinds_known = self.newest_program();
-        self.checkers.logs.begins_with(kinds_known);
+        let feature_level = self.newest_program();
+        self.checkers.logs.begins_with(feature_level);
         let host =
             self.add_machine("10.0.0.1:5080".into(), Some("i-1".into()), String::new(), Vec::new());
         let cluster = ClusterId(self.rng.next());
@@ -281,7 +281,7 @@ impl World {
             self.counts.add(Count::Drifts);
         }
         let seeds = seeds.into_iter().map(ManagerAddress::unknown).collect();
-        let kinds_known = self.newest_program();
+        let feature_level = self.newest_program();
         let skew_ms = self.first_skew();
         let identity = Identity {
             node: NodeId(self.rng.next()),
@@ -316,7 +316,7 @@ impl World {
             runtime: Runtime::default(),
             executors: BTreeMap::new(),
             lie: None,
-            kinds_known,
+            feature_level,
             trial: None,
         });
         self.machines.len() - 1

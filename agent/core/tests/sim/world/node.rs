@@ -28,7 +28,7 @@ use disco_core::logic::{
 use disco_model::{
     base::ids::{MemberId, NodeId, RequestTicket},
     cluster::{admin::AdminAccess, node::NodeState},
-    command::{Command, KINDS_KNOWN, Proposal},
+    command::{Command, FEATURE_LEVEL_MAX, Proposal},
     io::{AllowedCallers, Keyring},
     projects::project::ProjectName,
     query::{JoinAdmission, ManagerAddress, Principal, Request},
@@ -96,8 +96,8 @@ pub struct Machine {
     /// ended. Results from an executor that has ended are ignored.
     pub executors: BTreeMap<ProjectName, u64>,
     pub lie: Option<Lie>,
-    /// The newest kind of command that the machine's program understands.
-    pub kinds_known: u32,
+    /// The newest feature level that the machine's program understands.
+    pub feature_level: u32,
     /// Set while the machine runs a new program whose upgrade is not confirmed yet.
     pub trial: Option<Trial>,
 }
@@ -120,7 +120,7 @@ pub struct Identity {
 /// new program ends before it is confirmed, the machine returns to the previous program.
 #[derive(Clone, Copy)]
 pub struct Trial {
-    /// The newest kind of command that the previous program understands.
+    /// The newest feature level that the previous program understands.
     pub before: u32,
     pub begun: bool,
 }
@@ -193,13 +193,13 @@ fn kind_at(address: &str) -> usize {
 
 /// A mutant: a newer program that uses new commands at once, even if older programs cannot read
 /// them.
-fn apply_without_ceiling(
+fn apply_at_any_level(
     state: &mut State,
     index: u64,
     term: u64,
     proposal: Proposal,
 ) -> (u64, CommandOutcome) {
-    state.kinds_allowed = Some(KINDS_KNOWN);
+    state.feature_level = Some(FEATURE_LEVEL_MAX);
     state.apply(index, term, proposal)
 }
 
@@ -387,8 +387,8 @@ impl Machine {
     fn build(&self) -> BuildFeatures {
         let apply = match self.disk.mutant {
             Some(Mutant::SpreadOldFirst) => crate::services::moves::apply_old_first,
-            Some(Mutant::CeilingIgnored) if self.kinds_known == KINDS_KNOWN => {
-                apply_without_ceiling
+            Some(Mutant::LevelIgnored) if self.feature_level == FEATURE_LEVEL_MAX => {
+                apply_at_any_level
             }
             Some(Mutant::StaleMirrorTakesOver) => apply_wrongly::<false>,
             Some(Mutant::OneAloneForAllFreezes) => apply_wrongly::<true>,
@@ -408,7 +408,7 @@ impl Machine {
             Some(Mutant::LateNodeForgetsItsVersion) => absences::apply_and_forget_old_versions,
             _ => State::apply,
         };
-        BuildFeatures { newest_log_version: self.kinds_known, apply }
+        BuildFeatures { feature_level: self.feature_level, apply }
     }
 
     /// Starts the `discod` of a node that has joined a cluster or is about to create one.
@@ -456,7 +456,7 @@ impl Machine {
                 order_waits_ms: ORDER_WAITS_MS,
             },
             build: self.build(),
-            rollback_log_version: self.trial.map(|trial| trial.before),
+            rollback_feature_level: self.trial.map(|trial| trial.before),
             task_users: disco_model::cluster::node::TaskUsers::Own,
             lacks_memory_controller: false,
             offer: Default::default(),

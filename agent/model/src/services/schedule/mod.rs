@@ -49,7 +49,7 @@ pub struct DeclaredZone {
     pub rule: String,
     /// The clock changes that come before the rule holds, oldest first. The rule holds from the
     /// last change on, and the first change also stands for all earlier times. `None`: the rule
-    /// holds already (kind 8).
+    /// holds already (feature level 8).
     #[n(2)]
     pub listed: Option<Vec<ClockChange>>,
 }
@@ -103,9 +103,9 @@ impl fmt::Display for Schedule {
 }
 
 impl Schedule {
-    /// Whether the schedule needs log commands of kind 8, because older managers would ignore its
-    /// zone's listed clock changes, or refuse its zone's rule.
-    pub(crate) fn is_of_kind_8(&self) -> bool {
+    /// Whether the schedule needs log commands of feature level 8, because older managers would
+    /// ignore its zone's listed clock changes, or refuse its zone's rule.
+    pub(crate) fn is_of_level_8(&self) -> bool {
         self.zone
             .as_ref()
             .is_some_and(|zone| zone.listed.is_some() || !migrations::is_rule(&zone.rule))
@@ -206,8 +206,8 @@ pub struct ScheduledRuns {
     /// is set back, these times come again, but do not start a second run.
     #[n(2)]
     pub past: Vec<u64>,
-    /// When the last `RUN_TIMES_KEPT` runs took place, oldest first (kind 14). The events of a run
-    /// would not do for last night's graphs, because they are the first to be deleted.
+    /// When the last `RUN_TIMES_KEPT` runs took place, oldest first (feature level 14). The events
+    /// of a run would not do for last night's graphs, because they are the first to be deleted.
     #[n(3)]
     pub times: Option<Vec<RunTime>>,
 }

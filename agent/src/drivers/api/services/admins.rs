@@ -57,9 +57,8 @@ impl Api {
 
         // Earlier releases know neither permissions in certificates nor the list of administrators.
         // Each feature is off until the whole cluster has been upgraded to a release that has it.
-        let cluster_feature_level = self.kinds_allowed().await?;
-        // `KIND` is the feature level that introduced permissions.
-        let supports_permissions = cluster_feature_level >= AdminScope::KIND;
+        let cluster_feature_level = self.feature_level().await?;
+        let supports_permissions = cluster_feature_level >= AdminScope::FEATURE_LEVEL;
         let has_admin_list = self.authorizer.admins().is_some();
         check_scope_is_supported(&scope, supports_permissions, has_admin_list)?;
 
@@ -88,15 +87,14 @@ impl Api {
         Ok((name, signed.map_err(signing_error)?))
     }
 
-    /// Returns the cluster's feature level, as far as this node knows: the newest format version
-    /// ("kind") of commands that its Raft log may contain. The number never decreases.
-    async fn kinds_allowed(&self) -> Result<u32, Status> {
+    /// Returns the cluster's feature level, as far as this node knows. The number never decreases.
+    async fn feature_level(&self) -> Result<u32, Status> {
         match self
             .replica
             .ask(Principal::Admin, Ask::Read { stale: true, query: Query::Member })
             .await
         {
-            Answer::Read { view: QueryResult::Member(member), .. } => Ok(member.kinds_allowed),
+            Answer::Read { view: QueryResult::Member(member), .. } => Ok(member.feature_level),
             other => Err(into_status(other)),
         }
     }

@@ -146,8 +146,7 @@ impl Api {
             memory: request.memory,
             labels: request.labels.into_iter().collect(),
             instance: Some(request.instance).filter(|instance| !instance.is_empty()),
-            // Both names mean the newest format version of the Raft log that the node can read.
-            newest_known_kind: request.commands_known,
+            feature_level: request.feature_level,
         };
         Ok(Ask::Join { token, node })
     }

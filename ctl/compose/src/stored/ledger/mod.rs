@@ -164,7 +164,7 @@ impl VariableTracker {
     }
 
     /// Returns whether hooks, health checks, headers and labels can have secrets. They cannot in a
-    /// cluster whose upgrade to kind 14 is unfinished.
+    /// cluster whose upgrade to feature level 14 is unfinished.
     pub(crate) fn has_secrets_in_all_fields(&self) -> bool {
         let cluster = &self.known.cluster;
         let is_cluster_known = cluster.comparison.is_some();

@@ -245,7 +245,7 @@ impl LogSelection {
         // This process reads the whole log (a `tail` of 0) if the nodes cannot pick the lines.
         let (tail, contains) = match commit {
             None if filter.is_empty() => (LOG_LINES, ""),
-            None if status.kinds_allowed >= NEW_READERS_LEVEL => (LINES_MAX, filter.as_str()),
+            None if status.feature_level >= NEW_READERS_LEVEL => (LINES_MAX, filter.as_str()),
             _ => (0, ""),
         };
         // If the service no longer exists, ask all nodes for the logs that they still keep.

@@ -176,7 +176,8 @@ pub fn to_json(
             let follow = if git.building == deploy.commit { "&follow" } else { "" };
             deploy.log = Some(format!("service={service}&commit={commit}{follow}"));
         }
-        // Before kind 14, the cluster records only the task that has caused the last rollback.
+        // Before feature level 14, the cluster records only the task that has caused the last
+        // rollback.
         if let Some(failed) = &script.failed
             && Some(failed.number) == deploy.version
             && deploy.failed_tasks.is_empty()

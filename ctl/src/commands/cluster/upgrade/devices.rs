@@ -32,7 +32,7 @@ pub(super) async fn record_release(
     args: &UpgradeArgs,
 ) -> Result<bool, Failure> {
     // Until an upgrade to 0.4.0 is finished, there can be no device.
-    if status.kinds_allowed < disco_core::logic::kinds::DEVICES {
+    if status.feature_level < disco_core::logic::levels::DEVICES {
         return Ok(false);
     }
     let devices = Vec::from_iter(status.nodes.iter().filter(|node| node.is_device()));

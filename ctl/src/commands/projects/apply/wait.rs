@@ -27,7 +27,7 @@ use crate::{
         progress::Progress,
     },
 };
-use disco_core::logic::kinds;
+use disco_core::logic::levels;
 use disco_model::{
     base::codec,
     network::certificate::CertificateState,
@@ -453,7 +453,7 @@ pub(super) async fn retry_certificates(
         !certificate.problem.is_empty() || certificate.state != CertificateState::Valid.as_str()
     };
     if status.certificates.iter().any(is_awaited)
-        && status.kinds_allowed >= kinds::CERTIFICATE_RETRIES
+        && status.feature_level >= levels::CERTIFICATE_RETRIES
     {
         client.change(project, Change::CertificatesRetry(v1::Done {})).await.context(CANNOT)?;
     }

@@ -26,7 +26,7 @@ pub async fn run(
     }
 
     // One stream carries the output of all services, unless the cluster may have older nodes.
-    if status.kinds_allowed >= NEW_READERS_LEVEL {
+    if status.feature_level >= NEW_READERS_LEVEL {
         return logs::run_for_all(session, &logs_args, &status).await;
     }
 

@@ -17,7 +17,7 @@ use crate::{
     terminal::{message::Failure, names::shown, out::Out},
 };
 use disco_compose::{Stack, is_compose};
-use disco_core::logic::kinds;
+use disco_core::logic::levels;
 use disco_model::{
     base::codec,
     projects::{
@@ -75,7 +75,7 @@ impl Edits {
         }
 
         // Set aside the services whose files cannot be sent safely.
-        let feature_level = status.kinds_allowed;
+        let feature_level = status.feature_level;
         let (services, unsendable): (Vec<_>, Vec<_>) =
             changed.into_iter().partition(|service| may_send(service, waits, feature_level));
         warn_of_unsent(session.out, &unsendable);
@@ -129,7 +129,7 @@ fn warn_of_unsent(out: Out, services: &[ChangedUploads]) {
 /// Warns if edits of a writable mount stay unsent because the cluster is not fully upgraded.
 /// `feature_level` is a number that rises once the whole cluster runs a newer release.
 fn warn_of_unfinished_upgrade(out: Out, unsendable: &[ChangedUploads], feature_level: u32) {
-    let is_cluster_too_old = feature_level < kinds::SAFE_RESTARTS;
+    let is_cluster_too_old = feature_level < levels::SAFE_RESTARTS;
     let mut uploads = unsendable.iter().flat_map(|changed| &changed.uploads);
     if is_cluster_too_old && uploads.any(|upload| upload.deployed.volume.is_some()) {
         out.say(
@@ -154,7 +154,7 @@ fn may_send(changed: &ChangedUploads, waits: bool, feature_level: u32) -> bool {
 
     // Changed `configs` and `secrets` must be this folder's own edits. They also need a recent
     // cluster, because an older one would replace the container instead of restarting it.
-    let has_safe_restarts = feature_level >= kinds::SAFE_RESTARTS;
+    let has_safe_restarts = feature_level >= levels::SAFE_RESTARTS;
     let configs_and_secrets = &changed.files;
     if !configs_and_secrets.iter().all(|file| file.is_own_edit && has_safe_restarts) {
         return false;
@@ -402,7 +402,7 @@ mod tests {
         };
 
         // Whether the edit is sent with a wait, with `--no-wait`, and to a cluster of 0.2.0.
-        let calls = [(true, kinds::SAFE_RESTARTS), (false, kinds::SAFE_RESTARTS), (true, 12)];
+        let calls = [(true, levels::SAFE_RESTARTS), (false, levels::SAFE_RESTARTS), (true, 12)];
         for (case, changed, expected) in [
             ("an ordinary edit", edit(|_, _| {}), [true; 3]),
             (
@@ -421,7 +421,7 @@ mod tests {
             ("a config", config(true), [true, true, false]),
             ("a colleague's config", config(false), [false; 3]),
         ] {
-            let sent = calls.map(|(waits, kinds_allowed)| may_send(&changed, waits, kinds_allowed));
+            let sent = calls.map(|(waits, feature_level)| may_send(&changed, waits, feature_level));
             assert_eq!(sent, expected, "{case}");
         }
     }

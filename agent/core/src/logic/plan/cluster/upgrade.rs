@@ -1,8 +1,8 @@
 //! Decides when an upgrade of the cluster is finished: once the leader has seen every node run the
 //! newer release for an hour, or earlier at an administrator's request.
 //!
-//! Each release can read the Raft log up to some *log version* (`kind` in field names). Finishing
-//! an upgrade allows the newer log version. Until then, nodes can return to their previous release.
+//! Each release can read the Raft log up to its *feature level*. Finishing an upgrade raises the
+//! cluster's feature level. Until then, nodes can return to their previous release.
 
 use crate::logic::{
     plan::{Decision, PlanInput},
@@ -18,38 +18,39 @@ use disco_model::{
 /// Proposes to finish an upgrade once every node has run the newer release for long enough. This
 /// allows that release's commands in the log, so older releases cannot read the log afterwards.
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    // Wait while the membership changes. `common_log_version` ignores lost nodes outside the Raft
+    // Wait while the membership changes. `common_feature_level` ignores lost nodes outside the Raft
     // group, but the change might be adding such a node to the group.
     if input.membership.pending || input.state.destroying {
         return;
     }
-    // Find the newest log version that all nodes understand, and check that they have for long
+    // Find the newest feature level that all nodes understand, and check that they have for long
     // enough.
-    let version = common_log_version(input.state, input.membership);
-    let stable_version =
-        input.observed.log_version_understood_for(input.upgrade_finishes_after_ms, input.now.mono);
-    if stable_version == Some(version) && version > input.state.kinds_allowed() {
-        decisions.push(Decision::Propose(Command::KindsAllow(version)));
+    let level = common_feature_level(input.state, input.membership);
+    let stable_level = input
+        .observed
+        .feature_level_understood_for(input.upgrade_finishes_after_ms, input.now.mono);
+    if stable_level == Some(level) && level > input.state.feature_level() {
+        decisions.push(Decision::Propose(Command::FeatureLevelRaise(level)));
     }
 }
 
-/// Returns the newest log version that every node reports it can read.
+/// Returns the newest feature level that every node reports it can read.
 ///
 /// A lost node outside the Raft `group` does not count. It may be absent for months, and must be
 /// upgraded before it can join the group again.
-pub fn common_log_version(state: &State, group: &Membership) -> u32 {
-    relevant_nodes(state, group).map(|node| node.newest_known_kind).min().unwrap_or_default()
+pub fn common_feature_level(state: &State, group: &Membership) -> u32 {
+    relevant_nodes(state, group).map(|node| node.feature_level).min().unwrap_or_default()
 }
 
-/// Returns the log version to allow if an administrator finishes the upgrade now.
+/// Returns the cluster's new feature level if an administrator finishes the upgrade now.
 ///
 /// # Errors
 /// A message for the user if a node still runs an older release, or the Raft membership is
 /// changing.
-pub fn log_version_to_allow(input: &PlanInput) -> Result<u32, String> {
+pub fn feature_level_to_allow(input: &PlanInput) -> Result<u32, String> {
     let nodes = || relevant_nodes(input.state, input.membership);
-    let newest = nodes().map(|node| node.newest_known_kind).max().unwrap_or_default();
-    let outdated = nodes().find(|node| node.newest_known_kind < newest);
+    let newest = nodes().map(|node| node.feature_level).max().unwrap_or_default();
+    let outdated = nodes().find(|node| node.feature_level < newest);
     match outdated {
         Some(outdated) => Err(format!(
             "node {} still runs an older release: upgrade it first, or remove it with `disco node \
@@ -65,7 +66,7 @@ pub fn log_version_to_allow(input: &PlanInput) -> Result<u32, String> {
 
 /// Whether the node's program is too old to read all commands that the log may contain.
 pub(super) fn is_outdated(state: &State, node: &NodeRecord) -> bool {
-    node.newest_known_kind < state.kinds_in_use.max(state.kinds_allowed())
+    node.feature_level < state.feature_level_in_use.max(state.feature_level())
 }
 
 /// Adds a problem for each node that has missed an upgrade, for example because the node was lost
@@ -83,13 +84,13 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
 /// or says for how long the upgrade can be undone.
 pub(crate) fn note(input: &PlanInput) -> Option<String> {
     let nodes = || relevant_nodes(input.state, input.membership);
-    let newest_version = nodes().map(|node| node.newest_known_kind).max().unwrap_or_default();
-    if newest_version <= input.state.kinds_allowed() {
+    let newest_level = nodes().map(|node| node.feature_level).max().unwrap_or_default();
+    if newest_level <= input.state.feature_level() {
         return None;
     }
 
     let outdated: Vec<&str> = nodes()
-        .filter(|node| node.newest_known_kind < newest_version)
+        .filter(|node| node.feature_level < newest_level)
         .map(|node| node.name.as_str())
         .collect();
     if !outdated.is_empty() {
@@ -100,7 +101,7 @@ pub(crate) fn note(input: &PlanInput) -> Option<String> {
     }
 
     let now = input.now.mono;
-    let all_upgraded_at = input.observed.log_version_changed_at().unwrap_or(now);
+    let all_upgraded_at = input.observed.feature_level_changed_at().unwrap_or(now);
     let left_ms =
         input.upgrade_finishes_after_ms.saturating_sub(now.saturating_sub(all_upgraded_at));
     Some(format!(

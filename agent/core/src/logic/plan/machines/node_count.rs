@@ -9,7 +9,7 @@ use super::{
     zones::{self, wants_spot},
 };
 use crate::logic::{
-    kinds,
+    levels,
     plan::{Decision, PlanInput, volumes::disks},
 };
 use disco_model::{
@@ -471,7 +471,7 @@ fn is_overdue(input: &PlanInput, instance: &InstanceRecord, after_ms: u64) -> bo
 /// Returns the proposal to terminate `instance`. It records the `reason` only once the whole
 /// cluster has been upgraded to a release that can read the command for that.
 fn end(input: &PlanInput, instance: &InstanceRecord, reason: EndReason) -> Decision {
-    if input.state.allows(kinds::END_REASONS) {
+    if input.state.allows(levels::END_REASONS) {
         return Decision::Propose(Command::InstanceEnd {
             operation: instance.operation,
             why: reason,

@@ -8,7 +8,7 @@
 
 use super::{dns, renewal_advice::ROUND_MS};
 use crate::logic::{
-    kinds,
+    levels,
     plan::{Decision, PlanInput, PlannedCall, State, observations::CallKey},
 };
 use disco_model::{
@@ -52,7 +52,7 @@ pub enum CertificateStep {
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let state = input.state;
     // Certificates are off until the whole cluster has been upgraded to a release that has them.
-    if state.destroying || !state.allows(kinds::CERTIFICATES) {
+    if state.destroying || !state.allows(levels::CERTIFICATES) {
         return;
     }
     for name in obsolete_records(input) {
@@ -266,7 +266,7 @@ pub(crate) fn order_failed(
         name: name.to_owned(),
         reason: reason.to_owned(),
         wait_ms: Some(backoff_ms.max(wait_ms.unwrap_or(0))),
-        demanded_ms: if input.state.allows(kinds::CERTIFICATE_RETRIES) { wait_ms } else { None },
+        demanded_ms: if input.state.allows(levels::CERTIFICATE_RETRIES) { wait_ms } else { None },
     })
 }
 

@@ -156,8 +156,8 @@ pub struct LeaderObservations {
     pub dns: DnsRecords,
     pub disks: DiskCalls,
     pub mirrors: MirrorAnswers,
-    /// The newest kind of command that every node understands, and when this value last changed.
-    kinds: Option<(u32, u64)>,
+    /// The newest feature level that every node understands, and when this value last changed.
+    feature_level: Option<(u32, u64)>,
     next_call: u64,
     pub conditions: Conditions,
     pub memory: MemoryObservations,
@@ -276,21 +276,21 @@ impl LeaderObservations {
         (!self.voters.is_empty()).then_some(self.voters_since)
     }
 
-    /// Called before each plan with the newest kind of command that every node understands.
-    pub fn watch_kinds(&mut self, kinds: u32, now: u64) {
-        if self.kinds.is_none_or(|(known, _)| known != kinds) {
-            self.kinds = Some((kinds, now));
+    /// Called before each plan with the newest feature level that every node understands.
+    pub fn watch_feature_level(&mut self, level: u32, now: u64) {
+        if self.feature_level.is_none_or(|(known, _)| known != level) {
+            self.feature_level = Some((level, now));
         }
     }
 
-    /// The newest kind of command that every node has understood for at least this long.
-    pub(crate) fn log_version_understood_for(&self, ms: u64, now: u64) -> Option<u32> {
-        self.kinds.filter(|(_, since)| since + ms <= now).map(|(kinds, _)| kinds)
+    /// The newest feature level that every node has understood for at least this long.
+    pub(crate) fn feature_level_understood_for(&self, ms: u64, now: u64) -> Option<u32> {
+        self.feature_level.filter(|(_, since)| since + ms <= now).map(|(level, _)| level)
     }
 
-    /// When the value passed to `watch_kinds` last changed.
-    pub(crate) fn log_version_changed_at(&self) -> Option<u64> {
-        self.kinds.map(|(_, since)| since)
+    /// When the value passed to `watch_feature_level` last changed.
+    pub(crate) fn feature_level_changed_at(&self) -> Option<u64> {
+        self.feature_level.map(|(_, since)| since)
     }
 
     /// Records that an administrator asked at `now` to remove the leader's node.

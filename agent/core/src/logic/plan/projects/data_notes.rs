@@ -7,7 +7,7 @@
 
 use super::summary::Note;
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, UpdateBackupPlan},
 };
 use disco_model::{
@@ -97,7 +97,7 @@ impl<'a> DataNotes<'a> {
             notes.push(if has_other_nodes { full.into() } else { Note::only_in_full(full) });
         }
 
-        let keeps_shared_files = self.state.allows(kinds::SHARED_FILES);
+        let keeps_shared_files = self.state.allows(levels::SHARED_FILES);
         notes.extend(container_storage_note(spec, container, keeps_shared_files).map(Note::from));
         let mut lost_paths = None;
         if let Some(old_container) = old_container {
@@ -634,13 +634,13 @@ impl<'a> DataNotes<'a> {
         if !self.state.tasks_of(name).any(|task| task.should_run && task.has_run()) {
             return None;
         }
-        let paths = container.data_paths_without_volume(self.state.allows(kinds::SHARED_FILES));
+        let paths = container.data_paths_without_volume(self.state.allows(levels::SHARED_FILES));
 
         // Earlier releases did not look up an image's `VOLUME` paths. So a service that one of them
         // deployed may have data in its container at unknown paths. Warn without naming a path.
         let are_image_volumes_unknown = container.image_volumes.is_none();
         // A cluster that is not yet upgraded records no such paths, so every service would warn.
-        let records_image_volumes = || self.state.allows(kinds::LOCAL_VOLUMES);
+        let records_image_volumes = || self.state.allows(levels::LOCAL_VOLUMES);
         if are_image_volumes_unknown && records_image_volumes() {
             return Some("a VOLUME of its image".into());
         }

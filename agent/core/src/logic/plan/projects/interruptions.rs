@@ -5,7 +5,7 @@
 //! stops the old one first (`stop-first`), which interrupts the service.
 
 use crate::logic::{
-    kinds,
+    levels,
     plan::{
         MemoryObservations,
         services::{measured_room::MeasuredFreeMemory, placement::FreeCapacity},
@@ -179,7 +179,7 @@ impl<'a> Update<'a> {
     /// Returns whether the update falls back to `stop-first` if a node lacks memory for both tasks.
     /// It does unless the user chose `start-first`, or the cluster still runs an older release.
     fn stops_first_if_memory_is_short(&self) -> bool {
-        self.state.allows(kinds::MEASURED_MEMORY) && !self.spec.update.insists_on_start_first()
+        self.state.allows(levels::MEASURED_MEMORY) && !self.spec.update.insists_on_start_first()
     }
 
     /// Returns the node on which a new task would be placed while the old tasks still run, or

@@ -5,7 +5,7 @@
 //! have several repositories.
 
 use crate::logic::{
-    kinds,
+    levels,
     plan::{Decision, PlanInput},
     state::{HOUR_MS, State},
 };
@@ -39,7 +39,7 @@ const PAUSES_APART: u64 = 20;
 /// Requests at most one backup per plan, because one request also covers the volumes of linked
 /// services.
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    if input.state.allows(kinds::VOLUMES) && !input.state.destroying {
+    if input.state.allows(levels::VOLUMES) && !input.state.destroying {
         let mut due = volumes_to_back_up(input)
             .filter(|(_, volume, every_ms)| !waits_for_clock(input, volume, *every_ms))
             .filter(|(name, volume, every_ms)| is_due(input, name, volume, *every_ms));
@@ -97,7 +97,7 @@ fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Comma
 /// take space for test data.
 pub(super) fn uses_own_disk(input: &PlanInput, name: &str, volume: &VolumeRecord) -> bool {
     let state = input.state;
-    state.allows(kinds::OWN_DISK_BACKUPS)
+    state.allows(levels::OWN_DISK_BACKUPS)
         && !state.is_on_device(volume)
         && !state.nodes.get(&volume.node).is_some_and(NodeRecord::is_on_own_computer)
         && state.backup_nodes().eq([volume.node])

@@ -14,7 +14,7 @@
 
 use super::{moves, prune, standbys};
 use crate::logic::{
-    kinds,
+    levels,
     plan::{Decision, PlanInput, PlannedCall, observations::CallKey},
     state::State,
 };
@@ -275,7 +275,7 @@ fn batches<'a>(
 ) -> Vec<Vec<&'a VolumeJob>> {
     let state = input.state;
     let mut batches: Vec<Vec<&VolumeJob>> = jobs.iter().map(|job| vec![*job]).collect();
-    if jobs.len() < 2 || !state.allows(kinds::SHARED_PAUSES) {
+    if jobs.len() < 2 || !state.allows(levels::SHARED_PAUSES) {
         return batches;
     }
     // Without a pause there is nothing to share, and nothing may wait for a backup that is already

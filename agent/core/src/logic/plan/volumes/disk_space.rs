@@ -4,7 +4,7 @@
 //! Each step deletes little. The next one waits until the node has measured its disk again.
 
 use crate::logic::{
-    kinds,
+    levels,
     plan::{Decision, PlanInput},
     state::State,
 };
@@ -65,7 +65,7 @@ pub(in crate::logic::plan) fn measurement_count_if_space_requested(
 /// has measured the effect of the previous step.
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     // Cleanup is off until the whole cluster has been upgraded to a release that has it.
-    if !input.state.allows(kinds::PRUNING) {
+    if !input.state.allows(levels::PRUNING) {
         return;
     }
     for node in input.state.nodes.keys().copied().filter(|node| input.is_node_alive(*node)) {

@@ -3,7 +3,7 @@
 
 use super::folder_sizes::{AWAITED_MS, FolderSizes};
 use crate::logic::{
-    kinds,
+    levels,
     plan::{Decision, PlanInput, PlannedCall},
     state::State,
 };
@@ -55,7 +55,7 @@ impl Answer {
     fn command_if_changed(&self, state: &State, node: NodeId) -> Option<Command> {
         let paths = self.found.as_ref()?;
         let is_new = paths.iter().any(|(path, it)| state.content_at(node, path) != Some(*it));
-        (is_new && state.allows(kinds::TIES))
+        (is_new && state.allows(levels::TIES))
             .then(|| Command::NodePaths { node, paths: paths.clone() })
     }
 }
@@ -106,7 +106,7 @@ impl HostPaths {
         let lacks_sizes = |path: &str| {
             let contents = online_nodes(state).filter_map(|node| self.content(node, path, now));
             contents.filter(|it| it.has_files && !it.is_shared).count() > 1
-                && state.allows(kinds::TIES)
+                && state.allows(levels::TIES)
                 && self.sizes.are_awaited(state, path, now)
         };
         let waits = !online_nodes(state).all(has_answered)
@@ -122,7 +122,7 @@ impl HostPaths {
     pub fn try_refresh(&mut self, state: &State, now: u64) -> bool {
         // Until the whole cluster runs a release that records such reports, there is nothing to
         // wait for.
-        if !state.allows(kinds::TIES) {
+        if !state.allows(levels::TIES) {
             return true;
         }
         // The same is true if there are no paths to ask about.
@@ -197,7 +197,7 @@ pub(super) fn paths_affecting_placement<'a>(
         spec.constraining_paths(PathKind::Data).chain(spec.constraining_paths(PathKind::Socket));
     mounts
         .map(|(path, _)| path)
-        .filter(move |path| state.allows(kinds::HOST_PATHS) && !state.is_volume_of(spec, path))
+        .filter(move |path| state.allows(levels::HOST_PATHS) && !state.is_volume_of(spec, path))
         .chain(spec.cdi_devices().filter(|_| spec.replicas != Replicas::EveryNode))
 }
 

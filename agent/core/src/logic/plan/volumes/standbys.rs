@@ -8,7 +8,7 @@ use super::{
     successors::{node_with_more_companions, takeover_candidates},
 };
 use crate::logic::{
-    kinds,
+    levels,
     plan::{Decision, PlanInput},
     state::HOUR_MS,
 };
@@ -37,7 +37,7 @@ const FAILURES_MAX: u32 = 4;
 /// together.
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     // Standbys are off until the whole cluster has been upgraded to a release that has them.
-    if !input.state.allows(kinds::STANDBYS) || input.state.destroying {
+    if !input.state.allows(levels::STANDBYS) || input.state.destroying {
         return;
     }
     if let Some(change) = next_change(input) {
@@ -73,7 +73,7 @@ fn next_change(input: &PlanInput) -> Option<VolumeChange> {
 fn consolidate_standbys(input: &PlanInput) -> Option<VolumeChange> {
     let state = input.state;
     // Standbys are gathered only once the whole cluster runs a release that supports it.
-    if !state.allows(kinds::STACK_FAILOVER) {
+    if !state.allows(levels::STACK_FAILOVER) {
         return None;
     }
 

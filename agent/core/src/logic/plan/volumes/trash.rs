@@ -3,7 +3,7 @@
 //! their data is deleted.
 
 use crate::logic::{
-    kinds,
+    levels,
     plan::{Decision, PlanInput, PlannedCall, observations::CallKey},
 };
 use disco_model::{base::ids::NodeId, command::Command, volumes::volume::VolumeChange};
@@ -66,7 +66,7 @@ fn time_in_trash_ms(input: &PlanInput, since_ms: u64, recorded_ms: Option<u64>) 
 fn should_record_running_time(input: &PlanInput) -> bool {
     let state = input.state;
     let is_due = input.observed.waited_until + WAITED_STEP_MS <= input.now.mono;
-    if !state.allows(kinds::WAITING_TIMES) || !is_due {
+    if !state.allows(levels::WAITING_TIMES) || !is_due {
         return false;
     }
     let has_backups_of_removed_volumes = state.orphaned_repositories().next().is_some();

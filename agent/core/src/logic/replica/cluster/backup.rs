@@ -8,7 +8,7 @@
 
 use super::time::ClockTracker;
 use crate::logic::{
-    kinds,
+    levels,
     plan::period_begin,
     replica::{
         Config, Replica, outbox::Outbox, projects::secret_encryption::decrypt_secret_by_name,
@@ -296,7 +296,7 @@ impl Replica {
         // Besides the newest backup, one per day is retained. That needs a trustworthy date, and a
         // cluster that has been fully upgraded to a release with daily backups.
         let makes_daily =
-            self.state.allows(kinds::DAILY_BACKUPS) && !leading.observed.is_time_in_doubt;
+            self.state.allows(levels::DAILY_BACKUPS) && !leading.observed.is_time_in_doubt;
         let marks = ContentHashes {
             urgent: urgent_data_hash(&self.state),
             routine: routine_data_hash(&self.state, &self.config, &self.time, self.now.mono),

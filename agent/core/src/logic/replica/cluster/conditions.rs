@@ -1,7 +1,7 @@
 //! Passes the results of the nodes' self-checks to the leader. Each finding, such as a full or slow
 //! disk, is a `NodeCondition`, as in Kubernetes.
 
-use crate::logic::{kinds, replica::Replica};
+use crate::logic::{levels, replica::Replica};
 use disco_model::{
     base::ids::NodeId,
     cluster::{
@@ -74,7 +74,7 @@ impl Replica {
             match new_condition {
                 // This command may be used only once the whole cluster runs a release that knows
                 // it.
-                NodeCondition::SpaceFreed(bytes) if self.state.allows(kinds::PRUNING) => {
+                NodeCondition::SpaceFreed(bytes) if self.state.allows(levels::PRUNING) => {
                     self.propose_soon(Command::NodeRoom {
                         node,
                         step: DiskCleanupStep::Freed(*bytes),

@@ -648,7 +648,7 @@ impl Replica {
             address: self.config.address.clone(),
             cpus: self.config.cpus,
             memory: self.config.memory,
-            newest_known_kind: self.config.reported_log_version(),
+            feature_level: self.config.reported_feature_level(),
             member: self.raft.member(),
             tasks: self.tasks.seen(),
             round_trip_ms: self.contact.round_trip_ms,

@@ -16,11 +16,11 @@ pub(in crate::logic::replica) fn is_outdated(
     address: &str,
     cpus: u32,
     memory: u64,
-    commands_known: u32,
+    feature_level: u32,
 ) -> bool {
     let resized =
         record.cpus != cpus || record.memory.abs_diff(memory) > record.memory / MEMORY_PART;
-    record.address != address || record.newest_known_kind != commands_known || resized
+    record.address != address || record.feature_level != feature_level || resized
 }
 
 /// What must change because a node's configuration has a different name or different labels than
@@ -65,14 +65,14 @@ pub(in crate::logic::replica) fn own_update(state: &State, config: &Config) -> O
     let address = config.address.clone();
     let cpus = config.cpus;
     let memory = config.memory;
-    let commands_known = config.reported_log_version();
-    let outdated = is_outdated(record, &address, cpus, memory, commands_known);
+    let feature_level = config.reported_feature_level();
+    let outdated = is_outdated(record, &address, cpus, memory, feature_level);
     outdated.then_some(Command::NodeUpdate {
         node: config.node,
         address,
         cpus,
         memory,
-        commands_known,
+        feature_level,
     })
 }
 

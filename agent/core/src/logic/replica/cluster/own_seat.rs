@@ -107,7 +107,7 @@ impl LocalRaft {
             self.batch_number,
         )?;
         // After an upgrade that is not confirmed yet, this node should lead only if no other can.
-        let is_upgrade_unconfirmed = config.rollback_log_version.is_some();
+        let is_upgrade_unconfirmed = config.rollback_feature_level.is_some();
         consensus.set_reluctant(is_upgrade_unconfirmed);
         self.consensus = Some(consensus);
         Ok(())
@@ -183,7 +183,7 @@ impl LocalRaft {
     /// After an upgrade, a leader whose new program is not confirmed yet transfers leadership to
     /// another voter. Returns false if this node's program is confirmed or no other node can lead.
     pub(in crate::logic::replica) fn gives_up_leadership(&mut self, config: &Config) -> bool {
-        let is_upgrade_confirmed = config.rollback_log_version.is_none();
+        let is_upgrade_confirmed = config.rollback_feature_level.is_none();
         if is_upgrade_confirmed {
             return false;
         }

@@ -223,7 +223,7 @@ impl Replica {
 
     /// Ends the trial of a new program, after the upgrade has confirmed that it works.
     pub(in crate::logic::replica) fn handle_confirmed(&mut self) {
-        self.config.rollback_log_version = None;
+        self.config.rollback_feature_level = None;
         if let Some(consensus) = self.raft.consensus_mut() {
             consensus.set_reluctant(false);
         }

@@ -14,7 +14,7 @@
 
 use super::{digests::StateDigests, own_seat::ChangeKind, state_mismatches::StateReplacement};
 use crate::logic::{
-    kinds,
+    levels,
     replica::{Config, Replica},
     state::{HOUR_MS, State},
 };
@@ -65,8 +65,8 @@ impl StateComparison {
 /// Whether this node takes part in state comparisons. Earlier releases compute a different digest.
 /// A program on trial is instead checked by `disco upgrade`, which rolls back if the state differs.
 pub(super) fn takes_part_in_comparison(state: &State, config: &Config) -> bool {
-    state.allows(kinds::COMPARED_STATES)
-        && config.rollback_log_version.is_none()
+    state.allows(levels::COMPARED_STATES)
+        && config.rollback_feature_level.is_none()
         && state.servers().nth(1).is_some()
 }
 

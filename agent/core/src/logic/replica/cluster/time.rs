@@ -15,7 +15,7 @@
 use super::own_seat::LocalRaft;
 use crate::logic::{
     clock::ClusterClock,
-    kinds,
+    levels,
     replica::{Config, Replica, outbox::Outbox},
     state::{State, rough_duration},
 };
@@ -195,7 +195,7 @@ impl ClockTracker {
         self.clock.catch_up(majority_ms, now);
         // The time can be set back only once the whole cluster runs a release that supports it.
         let is_ahead = self.reading(now) > majority_ms + CLOCK_TOLERANCE_MS;
-        if !is_ahead || !state.allows(kinds::CLOCKS) {
+        if !is_ahead || !state.allows(levels::CLOCKS) {
             return None;
         }
         let since = behind_since.unwrap_or(now);
@@ -263,7 +263,7 @@ impl ClockTracker {
         let voters = raft.consensus()?.membership().voters;
         let wall = |member: &MemberId| {
             let node = state.node_of_member(*member)?;
-            let runs_older_build = node.newest_known_kind < kinds::CLOCKS;
+            let runs_older_build = node.feature_level < levels::CLOCKS;
             if runs_older_build { Some(now.wall) } else { self.wall_of(node.id, config, now) }
         };
         let clocks =

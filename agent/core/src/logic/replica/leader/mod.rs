@@ -209,10 +209,10 @@ impl LeaderState {
         self.observed.watch(state, now);
         if let Some(consensus) = raft.consensus() {
             let group = consensus.membership();
-            // Note since when all nodes have supported this version of the log format. An upgrade
-            // finishes only after that has been so for a while.
-            let supported_log_version = plan::common_log_version(state, &group);
-            self.observed.watch_kinds(supported_log_version, now);
+            // Note since when all nodes have supported this feature level. An upgrade finishes only
+            // after that has been so for a while.
+            let supported_level = plan::common_feature_level(state, &group);
+            self.observed.watch_feature_level(supported_level, now);
             // Note since when the voters have been the same. One is swapped only after a quiet
             // period.
             self.observed.watch_voters(group.voters, now);
@@ -463,7 +463,7 @@ impl Replica {
                 // Record a shutdown or a reboot of this machine.
                 .chain(self.own_shutdown_change())
                 .chain(self.state.boot_change(self.config.node, self.config.machine_boot))
-                // Update this node's address, CPU count, memory and supported log version.
+                // Update this node's address, CPU count, memory and feature level.
                 .chain(own_update(&self.state, &self.config))
                 // Update its name, labels, architecture, host name, Docker and time zone.
                 .chain(own_description(&self.state, &self.config).command)
@@ -501,9 +501,9 @@ impl Replica {
     /// membership change or a transfer of leadership.
     pub(super) fn execute(&mut self, decision: Decision) -> bool {
         match decision {
-            // Do not allow newer kinds of log commands while a join is waiting to be applied,
-            // because the joining node may run an older program that cannot read them.
-            Decision::Propose(Command::KindsAllow(_))
+            // Do not raise the feature level while a join is waiting to be applied, because the
+            // joining node may run an older program that cannot read the newer commands.
+            Decision::Propose(Command::FeatureLevelRaise(_))
                 if self
                     .raft
                     .find_unapplied(
@@ -515,7 +515,7 @@ impl Replica {
                 false
             }
             Decision::Propose(command) => {
-                let kind = command.kind();
+                let level = command.feature_level();
                 let is_launch = matches!(command, Command::Launch { .. });
                 match self.propose(None, None, command) {
                     Ok((_, index)) => {
@@ -533,8 +533,8 @@ impl Replica {
                         self.outbox.log(
                             LogLevel::Error,
                             format!(
-                                "internal error: the plan contains a command of kind {kind}, \
-                                 which the cluster does not allow yet"
+                                "internal error: the plan contains a command of feature level \
+                                 {level}, which the cluster does not allow yet"
                             ),
                         );
                         false

@@ -4,7 +4,7 @@
 
 use super::dns::dns_access;
 use crate::logic::{
-    kinds, plan,
+    levels, plan,
     plan::{CallKey, CertificateStep, Decision},
     replica::{
         Config, Replica, cluster::time::ClockTracker, config::authority,
@@ -479,7 +479,7 @@ pub(in crate::logic::replica) fn add_certificates(
     let is_ordered =
         |host: &&&str| state.certificate(host).is_some_and(|record| record.order.is_some());
     table.ordered = state
-        .allows(kinds::OWN_CHALLENGES)
+        .allows(levels::OWN_CHALLENGES)
         .then(|| hosts.iter().filter(is_ordered).map(|host| (*host).to_owned()).collect());
     table.certificates = hosts.into_iter().filter_map(certificate).collect();
 }

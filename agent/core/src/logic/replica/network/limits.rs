@@ -2,7 +2,7 @@
 //! trouble is a `NetworkLimit`, such as a full connection table, or a port that another program
 //! holds. *Visitors* are clients outside the cluster that use a public service.
 
-use crate::logic::{kinds, replica::Replica};
+use crate::logic::{levels, replica::Replica};
 use disco_model::{
     base::ids::NodeId,
     cluster::node::{NodeRecord, NodeState},
@@ -112,7 +112,7 @@ impl Replica {
         }
         let mut known_kinds: Vec<_> = visitor_problems(&previous).map(kind_of).collect();
         for problem in visitor_problems(&limits) {
-            if !known_kinds.contains(&kind_of(problem)) && self.state.allows(kinds::VISITOR_EVENTS)
+            if !known_kinds.contains(&kind_of(problem)) && self.state.allows(levels::VISITOR_EVENTS)
             {
                 known_kinds.push(kind_of(problem));
                 self.propose_soon(Command::NodeVisitors { node, trouble: problem.clone() });

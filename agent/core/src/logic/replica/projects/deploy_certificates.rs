@@ -4,7 +4,7 @@
 //! repository, and applies new commits through the cluster's API. The certificate's private key is
 //! not stored in the replicated state. Managers derive it from a cluster secret, `join_key`.
 
-use crate::logic::{kinds, replica::Config, seal::derived_key, state::State, token::key_of_hash};
+use crate::logic::{levels, replica::Config, seal::derived_key, state::State, token::key_of_hash};
 use disco_model::{
     base::{codec, limits::ADMIN_CERTIFICATE_TTL_MS},
     cluster::authority::CaCertificate,
@@ -107,7 +107,7 @@ fn deploy_task_config(order: &TaskOrder, state: &State, config: &Config) -> Opti
 
     // Once the whole cluster runs a release that can do so, the task's node sends it a Unix signal
     // whenever it must poll at once.
-    let gets_poll_signals = state.allows(kinds::POLL_SIGNALS);
+    let gets_poll_signals = state.allows(levels::POLL_SIGNALS);
     let raft_members = state.nodes.values().filter(|node| node.member.is_some());
     Some(DeployOrder {
         source,

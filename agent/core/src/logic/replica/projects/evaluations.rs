@@ -2,7 +2,7 @@
 //! It has the services that the script has declared, and the responses that it got from outside
 //! APIs. With it, an apply or a rollback deploys exactly what that run has declared.
 
-use crate::logic::{kinds, replica::Replica, seal::SecretCipher};
+use crate::logic::{levels, replica::Replica, seal::SecretCipher};
 use disco_model::{
     base::codec,
     io::Keyring,
@@ -27,7 +27,7 @@ impl Replica {
         files: &BTreeMap<String, String>,
         evaluation: &Evaluation,
     ) -> Option<Box<SealedEvaluation>> {
-        if !self.state.allows(kinds::SAVED_PLANS) {
+        if !self.state.allows(levels::SAVED_PLANS) {
             return None;
         }
         let cipher = SecretCipher::new(&self.config.keyring.as_ref()?.secrets_key);

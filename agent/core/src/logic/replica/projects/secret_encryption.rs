@@ -2,7 +2,7 @@
 
 use super::{evaluations::open_evaluation, variables::Composer};
 use crate::logic::{
-    kinds,
+    levels,
     replica::Config,
     seal::SecretCipher,
     state::{SecretRecord, State, bounded},
@@ -125,7 +125,7 @@ pub(in crate::logic::replica) fn seal_version(
     let composer = Composer { cipher: &cipher, state, project };
     // Replacing plain text with a secret changes the modules.
     let deployed = state.script_of(project).and_then(|script| script.deployed());
-    let may_replace_plain_text = state.allows(kinds::SECRETS_IN_ALL_FIELDS)
+    let may_replace_plain_text = state.allows(levels::SECRETS_IN_ALL_FIELDS)
         && deployed.is_some_and(|deployed| deployed.files != draft.files);
     for (name, StackSecret { stack, value, composition, .. }) in draft.secrets {
         let refuse =
@@ -135,7 +135,7 @@ pub(in crate::logic::replica) fn seal_version(
             return Err(refuse("this name is not valid for a secret of a stack".into()));
         }
         let (sealed, composition) = match composition {
-            Some(composition) if state.allows(kinds::VARIABLES) => {
+            Some(composition) if state.allows(levels::VARIABLES) => {
                 let (value, composition) =
                     composer.fill_in_variables(&name, &value, &composition).map_err(refuse)?;
                 (composer.seal(&name, &value), Some(composition))
@@ -156,13 +156,13 @@ pub(in crate::logic::replica) fn seal_version(
     // The author is the administrator who has sent the draft, or else the commit's author.
     let sender = draft.sender.and_then(|key| Some(state.admins.as_ref()?.find(&key)?.name.clone()));
     let [author, subject] = [sender.or(draft.commit_author), draft.commit_subject].map(|text| {
-        if state.allows(kinds::FAILED_UPDATES) {
+        if state.allows(levels::FAILED_UPDATES) {
             text.map(|text| bounded(&text, EVENT_TEXT_BYTES_MAX))
         } else {
             None
         }
     });
-    let sources = if state.allows(kinds::SOURCES) { draft.sources } else { None };
+    let sources = if state.allows(levels::SOURCES) { draft.sources } else { None };
     let sources = sources
         .map(|sources| seal(&cipher, &sources_name(project), &sources).map(ByteVec::from))
         .transpose()
@@ -183,7 +183,7 @@ pub(in crate::logic::replica) fn seal_version(
         author,
         subject,
         sources,
-        variables: if state.allows(kinds::VARIABLES) { draft.variables } else { None },
+        variables: if state.allows(levels::VARIABLES) { draft.variables } else { None },
     })
 }
 

@@ -52,7 +52,7 @@ pub(in crate::logic::replica) fn project_status(
         nodes: _,
         desired_nodes: _,
         node_range: _,
-        kinds_allowed: _,
+        feature_level: _,
         rotation: _,
         stop_timeout_ms: _,
         wrong_clocks: _,

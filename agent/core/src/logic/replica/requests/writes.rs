@@ -1,7 +1,7 @@
 //! Turns a client's authorized write request into a command for the Raft log.
 
 use crate::logic::{
-    kinds, plan,
+    levels, plan,
     replica::{
         Replica,
         batches::{batch_of, dry_run},
@@ -146,7 +146,7 @@ impl Replica {
                 let new_token = token::person_token(keyring()?, &self.state.ca, id);
                 token = Some(new_token.text);
                 // Below this feature level, the command has the token's hash instead of its key.
-                let (hash, key) = if self.state.allows(kinds::TOKEN_KEYS) {
+                let (hash, key) = if self.state.allows(levels::TOKEN_KEYS) {
                     (Vec::new(), Some(new_token.key))
                 } else {
                     (new_token.hash, None)
@@ -154,7 +154,7 @@ impl Replica {
                 // Older builds cannot restrict a token's labels. So until the upgrade is finished,
                 // an empty list of labels means no restriction.
                 let labels = labels
-                    .filter(|labels| !labels.is_empty() || self.state.allows(kinds::TOKEN_LIMITS));
+                    .filter(|labels| !labels.is_empty() || self.state.allows(levels::TOKEN_LIMITS));
                 Command::TokenCreate { id: new_token.id, hash, role, ttl_ms, uses, labels, key }
             }
             WriteOp::Batch(writes) => {
@@ -181,7 +181,7 @@ impl Replica {
             }
             WriteOp::SecretsSet { project, values, skips_migrations } => {
                 // Until an upgrade is finished, no secret waits for a migration anyway.
-                let skips = skips_migrations && self.state.allows(kinds::SECRET_MIGRATIONS);
+                let skips = skips_migrations && self.state.allows(levels::SECRET_MIGRATIONS);
                 seal_secrets(keyring()?, project, values, skips).map_err(WriteError::invalid)?
             }
             WriteOp::Apply { project, draft } => {
@@ -218,7 +218,7 @@ impl Replica {
             // `ServiceReject` rolls an update back and marks it as failed. Until the whole cluster
             // is upgraded, use the plain rollback that older builds know.
             Command::Project { project, change: ProjectChange::ServiceReject(name) }
-                if !self.state.allows(kinds::REJECTIONS) && project.owns(&name) =>
+                if !self.state.allows(levels::REJECTIONS) && project.owns(&name) =>
             {
                 Command::ServiceRollback(name)
             }
@@ -226,7 +226,7 @@ impl Replica {
             // changes to it. `within` converts those changes, and leaves all others as they are.
             Command::Project { project, change } => Command::within(project, change),
             // Older builds do not know an image's CPU architectures.
-            Command::ImageSet { name, digest, bytes, .. } if !self.state.allows(kinds::BUILDS) => {
+            Command::ImageSet { name, digest, bytes, .. } if !self.state.allows(levels::BUILDS) => {
                 Command::ImageSet { name, digest, bytes, architectures: None }
             }
             // Refuse a request that is unsafe for a mirrored volume. `checked` is `None` on a node
@@ -249,22 +249,21 @@ impl Replica {
         let too_old = |reason| WriteError::Refused { code: "too_old", reason };
         // `with_plan_input` returns `None` if this node does not lead, so the client must ask
         // again.
-        let Some(version_or_refusal) = self.with_plan_input(plan::log_version_to_allow) else {
+        let Some(level_or_refusal) = self.with_plan_input(plan::feature_level_to_allow) else {
             return Err(WriteError::AskAgain);
         };
-        let log_version = version_or_refusal.map_err(too_old)?;
+        let level = level_or_refusal.map_err(too_old)?;
 
-        // Refuse a version below this build's, because allowing it would not finish the upgrade.
-        // That happens while the state has not yet recorded every node's new release.
-        if log_version < self.config.build.newest_log_version {
+        // Refuse a level below this build's, because allowing it would not finish the upgrade. That
+        // happens while the state has not yet recorded every node's new release.
+        if level < self.config.build.feature_level {
             return Err(too_old(
                 "the cluster has not yet recorded that its nodes run the new release; try again in \
                  a moment"
                     .to_owned(),
             ));
         }
-        // Allow all kinds of command up to this log version.
-        Ok(Command::KindsAllow(log_version))
+        Ok(Command::FeatureLevelRaise(level))
     }
 
     /// If `command` sets a service, clears the options that were introduced after the last deploy

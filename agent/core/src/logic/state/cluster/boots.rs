@@ -1,7 +1,7 @@
 //! Adds an event when a node's machine has booted.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{base::ids::NodeId, cluster::node::MachineBoot, command::Command};
@@ -11,7 +11,7 @@ impl State {
     pub(crate) fn boot_change(&self, node: NodeId, boot: Option<MachineBoot>) -> Option<Command> {
         let boot = boot?;
         let is_new = self.nodes.get(&node)?.machine_boot != Some(boot.id);
-        (is_new && self.all_members_support(kinds::BOOT_EVENTS))
+        (is_new && self.all_members_support(levels::BOOT_EVENTS))
             .then_some(Command::NodeBoot { node, boot })
     }
 

@@ -60,7 +60,7 @@ enum StoredOutcome {
     Joined(#[n(0)] NodeId, #[n(1)] u64),
     #[n(5)]
     AdminIssued(#[n(0)] String, #[n(1)] u64),
-    /// A refusal without its sentence (kind 8).
+    /// A refusal without its sentence (feature level 8).
     #[n(6)]
     RefusedWithCode(#[n(0)] CodeWithFields),
 }

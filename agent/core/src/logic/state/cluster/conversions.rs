@@ -3,7 +3,7 @@
 //! Such records reach a higher feature level in two ways: an upgrade is finished, or a cluster
 //! backup is restored into a newer cluster. Both use the one list in this file.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 
 impl State {
     /// Raises the feature level to `new_level`, and converts the records for each feature that this
@@ -12,41 +12,41 @@ impl State {
     /// Logs of earlier releases are replayed through this function, so a new step must act only if
     /// it turns on its own feature.
     pub(in crate::logic::state) fn raise_feature_level(&mut self, new_level: u32) {
-        let old_level = self.kinds_allowed();
+        let old_level = self.feature_level();
         if new_level <= old_level {
             return;
         }
         let turns_on = |feature: u32| old_level < feature && feature <= new_level;
 
         // These steps read the records by the rules of the old level.
-        if turns_on(kinds::FILLED_VOLUMES) {
+        if turns_on(levels::FILLED_VOLUMES) {
             self.mark_older_volumes();
         }
-        if turns_on(kinds::COMPARED_MIRRORS) {
+        if turns_on(levels::COMPARED_MIRRORS) {
             self.mark_older_mirrors();
         }
-        if turns_on(kinds::STACK_FAILOVER) {
+        if turns_on(levels::STACK_FAILOVER) {
             self.date_older_jobs();
         }
-        if turns_on(kinds::FAILOVER_RESTARTS) {
+        if turns_on(levels::FAILOVER_RESTARTS) {
             self.date_older_deploys();
         }
 
         // These steps need the rules of the new level.
-        self.kinds_allowed = Some(new_level);
-        if turns_on(kinds::TIES) {
+        self.feature_level = Some(new_level);
+        if turns_on(levels::TIES) {
             self.record_homes();
         }
-        if turns_on(kinds::DESCRIPTIONS) {
+        if turns_on(levels::DESCRIPTIONS) {
             self.limit_labels();
         }
-        if turns_on(kinds::MISSING_DATA) {
+        if turns_on(levels::MISSING_DATA) {
             self.update_folder_uses();
         }
-        if turns_on(kinds::AUTO_RESTART) {
+        if turns_on(levels::AUTO_RESTART) {
             self.mark_older_services_long_running();
         }
-        if turns_on(kinds::DEVICES) {
+        if turns_on(levels::DEVICES) {
             self.decide_older_placements();
         }
 

@@ -6,7 +6,7 @@
 //! not run in a drill, so nothing adds that access again. A task that cannot be isolated does not
 //! start.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     cluster::settings::Settings,
     services::{
@@ -38,9 +38,9 @@ impl State {
     pub fn make_drill(&mut self) -> BTreeMap<String, String> {
         self.drill = Some(true);
         self.leave_devices_out();
-        // `kinds_allowed` is the feature level that a daemon must support to load this state. Raise
-        // it, because a daemon that does not know about drills would run the projects' scripts.
-        self.kinds_allowed = Some(self.kinds_allowed().max(kinds::DRILLS));
+        // A daemon must support the state's feature level to load it. Raise the level, because a
+        // daemon that does not know about drills would run the projects' scripts.
+        self.feature_level = Some(self.feature_level().max(levels::DRILLS));
         // Reset all settings except the range of the containers' IP addresses.
         let network_range = self.settings.network_range;
         self.settings = Settings { network_range, ..Settings::default() };

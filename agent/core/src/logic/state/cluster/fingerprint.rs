@@ -20,8 +20,8 @@ impl State {
         }
         let fields = fingerprints! {
             cluster name ca epoch settings desired_nodes nodes removed next_member instances next_ordinal launches tokens kv kv_bytes
-            next_event stamp_ms destroying kinds_in_use services tasks last_task script has_too_few_nodes rotation ca_version launch
-            kinds_allowed admins projects users volumes secrets images noticed certificates dns_names origin pieces lineage lost_before
+            next_event stamp_ms destroying feature_level_in_use services tasks last_task script has_too_few_nodes rotation ca_version launch
+            feature_level admins projects users volumes secrets images noticed certificates dns_names origin pieces lineage lost_before
             addresses retiring drill isolates_builds kept_manifests replaced_node
             device_release fleet
         };

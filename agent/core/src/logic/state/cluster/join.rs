@@ -4,7 +4,7 @@
 //! single-use *launch token* of a machine ("instance") that the cluster has launched itself.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
     token,
 };
@@ -49,7 +49,7 @@ pub(in crate::logic::state) fn new_node_record(
         instance: joiner.instance,
         joined_ms: stamp_ms,
         lost_reason: String::new(),
-        newest_known_kind: joiner.newest_known_kind,
+        feature_level: joiner.feature_level,
         admitted_role: admitted,
         since_ms: stamp_ms,
         has_joined_raft: false,
@@ -200,13 +200,12 @@ impl State {
         if !is_device && self.servers().count() >= max {
             return Err(CommandOutcome::because(RefusalReason::TooManyNodes { max }));
         }
-        // These numbers are versions of the Raft log's format. A device never reads the log, and
-        // upgrades itself once it has joined.
-        let needed = if is_device { kinds::DEVICES } else { self.kinds_in_use };
-        if joiner.newest_known_kind < needed {
+        // A device never reads the log, and upgrades itself once it has joined.
+        let needed = if is_device { levels::DEVICES } else { self.feature_level_in_use };
+        if joiner.feature_level < needed {
             let reason = format!(
                 "this build understands commands up to {}, the cluster uses {}",
-                joiner.newest_known_kind, self.kinds_in_use
+                joiner.feature_level, self.feature_level_in_use
             );
             return Err(CommandOutcome::refused("too_old", reason));
         }
@@ -232,12 +231,12 @@ impl State {
                 }
                 // The joining node may claim to run on a certain machine. A join token does not
                 // prove that, so discard the claim.
-                if self.allows(kinds::TOKEN_LIMITS) {
+                if self.allows(levels::TOKEN_LIMITS) {
                     node.instance = None;
                 }
                 // Remember which labels the token allows, because the node can change its labels
                 // later.
-                if self.allows(kinds::DESCRIPTIONS) {
+                if self.allows(levels::DESCRIPTIONS) {
                     node.label_limits =
                         self.tokens.get(token_id).and_then(|token| token.labels.clone());
                 }
@@ -346,7 +345,7 @@ impl State {
     /// second machine with the same token, which must not join.
     fn launch_tokens_expire_with_machine(&self) -> bool {
         // All managers must decide alike, so they must all run the release that added this rule.
-        self.allows(kinds::SCRIPT_PROVIDER)
+        self.allows(levels::SCRIPT_PROVIDER)
     }
 
     /// Removes a node from the cluster for good, and marks its machine for termination if a
@@ -384,7 +383,7 @@ impl State {
         }
         // Earlier releases always use the second text, so the first waits until the cluster is
         // upgraded.
-        let never_reported = node.state == NodeState::Joining && self.allows(kinds::END_REASONS);
+        let never_reported = node.state == NodeState::Joining && self.allows(levels::END_REASONS);
         let text = if never_reported {
             "it was let in and never reported"
         } else {

@@ -6,7 +6,7 @@
 //! over these entries, the *lineage*, and managers compare their hashes.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -56,7 +56,7 @@ impl State {
         stamp_ms: u64,
     ) {
         // The lineage is part of the state, so it begins only once the whole cluster is upgraded.
-        if !self.allows(kinds::COMPARED_STATES) {
+        if !self.allows(levels::COMPARED_STATES) {
             return;
         }
         let digest = codec::fingerprint_of(&(self.lineage_digest(), position, leader, stamp_ms));

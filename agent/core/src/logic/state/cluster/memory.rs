@@ -2,7 +2,7 @@
 //! stop their old tasks first.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -16,7 +16,7 @@ impl State {
     /// The command for those of a node's recent kills that have no event yet.
     pub fn memory_kills_change(&self, node: NodeId, kills: &[MemoryKill]) -> Option<Command> {
         let new = unrecorded_kills(self.nodes.get(&node)?.last_memory_kill, kills);
-        (self.allows(kinds::MEASURED_MEMORY) && !new.is_empty())
+        (self.allows(levels::MEASURED_MEMORY) && !new.is_empty())
             .then(|| Command::NodeMemoryKills { node, kills: new.to_vec() })
     }
 

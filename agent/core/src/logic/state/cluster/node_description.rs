@@ -2,7 +2,7 @@
 
 use super::{join, join::name_with_id_suffix};
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -27,7 +27,7 @@ impl State {
     ) -> Result<Option<(String, Labels)>, String> {
         // Nodes keep their names and labels until the whole cluster is upgraded to support changes.
         // A device never changes its own, because they decide which services and secrets it gets.
-        if !self.allows(kinds::DESCRIPTIONS) || node.is_device() {
+        if !self.allows(levels::DESCRIPTIONS) || node.is_device() {
             return Ok(None);
         }
         // The leader calls this function for each report from a node. This check ensures that a
@@ -91,7 +91,7 @@ impl State {
     /// Renames a lost server so that a new one can take its name. A new node with the same name is
     /// probably the lost node's replacement.
     pub(super) fn free_name_of_lost(&mut self, name: &str) {
-        if !self.allows(kinds::DESCRIPTIONS) {
+        if !self.allows(levels::DESCRIPTIONS) {
             return;
         }
         let lost = self.servers().find(|node| node.name == name && node.state == NodeState::Lost);

@@ -1,7 +1,7 @@
 //! How the state changes when one manager continues without the others, after a majority of the
 //! managers was lost (`disco recover`).
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::base::ids::{MemberId, NodeId};
 
 /// A recovery adds this value to the counters of seats, tasks, volumes and CA versions. The lost
@@ -29,7 +29,7 @@ impl State {
         self.last_task += RECOVERY_ID_GAP;
         self.ca_version += RECOVERY_ID_GAP;
         // A cluster that is not upgraded far enough to have volumes must not get records for them.
-        if self.allows(kinds::VOLUMES) {
+        if self.allows(levels::VOLUMES) {
             self.recover_volume_records();
         }
 

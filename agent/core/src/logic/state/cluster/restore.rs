@@ -4,13 +4,13 @@
 //! data of volumes. That data is backed up separately into *repositories*, which the state lists.
 
 use crate::logic::{
-    kinds,
+    levels,
     seal::{SecretCipher, derived_key},
     state::State,
 };
 use disco_model::{
     base::{codec, digest::Digest, ids::ClusterId},
-    command::KINDS_KNOWN,
+    command::FEATURE_LEVEL_MAX,
     projects::{
         project::ProjectName,
         secret::{SecretName, SecretValue},
@@ -89,8 +89,7 @@ impl ClusterBackup {
             codec::decode(bytes).map_err(|_| ClusterBackupError::Undecodable)?;
         let state = &backup.state;
         let key = backup.secrets_key.as_bytes();
-        // Both numbers are versions of the Raft log's format.
-        let is_from_newer_release = state.kinds_allowed() > KINDS_KNOWN;
+        let is_from_newer_release = state.feature_level() > FEATURE_LEVEL_MAX;
         if is_from_newer_release {
             return Err(ClusterBackupError::TooNew);
         }
@@ -347,11 +346,11 @@ impl State {
     /// and no restore reads from it. The repository's files stay in the bucket.
     ///
     /// This is the behavior of earlier releases. Once the cluster is upgraded to
-    /// [`kinds::HISTORY`], backups stay listed under their volume's name even after the volume is
+    /// [`levels::HISTORY`], backups stay listed under their volume's name even after the volume is
     /// removed.
     pub(in crate::logic::state) fn forget_unused_backups(&mut self) {
         let is_restored_cluster = self.origin.is_some();
-        if !is_restored_cluster || self.allows(kinds::HISTORY) {
+        if !is_restored_cluster || self.allows(levels::HISTORY) {
             return;
         }
         let Some(volumes) = self.volumes.as_mut() else { return };

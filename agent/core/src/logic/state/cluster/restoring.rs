@@ -31,7 +31,7 @@ pub struct RestoreOrigin {
     /// How many nodes the cluster is going to have; 0 once that many have been ready.
     #[n(2)]
     pub awaited_nodes: u32,
-    /// `None`: an earlier release has restored the cluster (kind 10).
+    /// `None`: an earlier release has restored the cluster (feature level 10).
     #[n(3)]
     pub missing: Option<Box<Missing>>,
 }
@@ -79,12 +79,12 @@ impl State {
         awaited_nodes: u32,
     ) -> MemberId {
         // Convert first, because the conversions read the old cluster's tasks and its time.
-        backup.state.raise_feature_level(self.kinds_allowed());
+        backup.state.raise_feature_level(self.feature_level());
         let missing = Some(Box::new(Missing::after_restoring(&backup.state)));
         let dependent_services = backup.state.services_awaiting_dependencies();
         #[rustfmt::skip]
         let State {
-            cluster, name, settings, kv, kv_bytes, kinds_in_use, services, tasks, last_task, script, projects, users, volumes, secrets,
+            cluster, name, settings, kv, kv_bytes, feature_level_in_use, services, tasks, last_task, script, projects, users, volumes, secrets,
             certificates, dns_names, drill, isolates_builds, kept_manifests, replaced_node: _,
             // Only devices, which outlive their servers, need these.
             nodes, addresses, fleet,
@@ -94,7 +94,7 @@ impl State {
             retiring: _,
             device_release: _,
             clients: _, events: _, next_event: _, stamp_ms: _, destroying: _, has_too_few_nodes: _, rotation: _, ca_version: _, launch: _,
-            kinds_allowed: _, admins: _, images, noticed: _, origin: _, pieces: _, lineage: _, lost_before: _,
+            feature_level: _, admins: _, images, noticed: _, origin: _, pieces: _, lineage: _, lost_before: _,
         } = backup.state;
 
         (self.settings, self.kv, self.kv_bytes, self.script, self.projects) =
@@ -102,7 +102,7 @@ impl State {
         (self.services, self.tasks, self.last_task, self.users, self.volumes) =
             (services, tasks, last_task, users, volumes);
         (self.secrets, self.certificates, self.dns_names) = (secrets, certificates, dns_names);
-        self.kinds_in_use = self.kinds_in_use.max(kinds_in_use);
+        self.feature_level_in_use = self.feature_level_in_use.max(feature_level_in_use);
         self.origin = Some(RestoreOrigin { cluster, index: backup.index, awaited_nodes, missing });
         self.drill = drill;
         self.kept_manifests = kept_manifests;

@@ -3,7 +3,7 @@
 //! A machine that also does other work can limit the cluster to a *share* of its resources.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -20,13 +20,13 @@ impl State {
         // `mirrors` says whether the node can hold live replicas of volumes. It is recorded only
         // once the cluster is upgraded. A daemon that has just started does not know it yet, so
         // keep the old value.
-        let mirrors = if self.allows(kinds::MIRRORS) {
+        let mirrors = if self.allows(levels::MIRRORS) {
             offer.mirrors.or(recorded.mirrors)
         } else {
             recorded.mirrors
         };
         let offer = ShareOffer { mirrors, ..*offer };
-        (offer != recorded && self.allows(kinds::SHARES))
+        (offer != recorded && self.allows(levels::SHARES))
             .then(|| Command::NodeOffer { node, offer: Box::new(offer) })
     }
 

@@ -6,7 +6,7 @@
 //! announcement is replicated, because the node that reboots is often the leader.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -39,7 +39,7 @@ impl State {
         }
         // All managers must run a release that knows announcements, and a quorum must still be up.
         let can_commit =
-            self.all_members_support(kinds::PLANNED_REBOOTS) && !self.is_majority_shut_down();
+            self.all_members_support(levels::PLANNED_REBOOTS) && !self.is_majority_shut_down();
         // From `recorded`, the node can see when its announcement has been committed.
         can_commit.then_some(ShutdownOrder { recorded: node.shutdown })
     }

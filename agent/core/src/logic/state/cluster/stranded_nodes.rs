@@ -2,7 +2,7 @@
 //! were replaced in the meantime. Such a node may not know any address at which to reach the
 //! cluster.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::ids::NodeId,
     cluster::node::{NodeRecord, NodeState},
@@ -13,7 +13,7 @@ impl State {
     /// unused Raft member id, which tells later which managers were added after the loss. Also
     /// drops the records of nodes that are no longer lost.
     pub(in crate::logic::state) fn record_absence(&mut self, node: NodeId) {
-        if self.allows(kinds::STRANDED_NODES) {
+        if self.allows(levels::STRANDED_NODES) {
             let mut lost = self.lost_before.take().unwrap_or_default();
             lost.insert(node, self.next_member);
             lost.retain(|node, _| {

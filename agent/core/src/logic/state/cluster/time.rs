@@ -5,7 +5,7 @@
 //! `correct` moves one time stamp back by that step, if the stamp now lies in the future.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, volumes::records::Volumes},
 };
 use disco_model::{
@@ -175,13 +175,13 @@ impl State {
         if to >= set_back.from {
             return CommandOutcome::Done;
         }
-        let corrects_restores = self.allows(kinds::CORRECTED_RESTORE_TIMES);
+        let corrects_restores = self.allows(levels::CORRECTED_RESTORE_TIMES);
         #[rustfmt::skip]
         let State {
             stamp_ms, nodes, instances, launches, tokens, events, tasks, script, projects, admins, volumes, secrets, images, services,
             certificates, cluster: _, name: _, ca: _, epoch: _, settings: _, desired_nodes: _, removed: _, next_member: _, next_ordinal: _, kv: _,
-            kv_bytes: _, clients: _, next_event: _, destroying: _, kinds_in_use: _, last_task: _, has_too_few_nodes: _,
-            rotation: _, ca_version: _, launch: _, kinds_allowed: _, users: _, noticed: _, dns_names: _, pieces: _, origin: _,
+            kv_bytes: _, clients: _, next_event: _, destroying: _, feature_level_in_use: _, last_task: _, has_too_few_nodes: _,
+            rotation: _, ca_version: _, launch: _, feature_level: _, users: _, noticed: _, dns_names: _, pieces: _, origin: _,
             fleet: _,
             lineage, lost_before: _, addresses: _, retiring: _, drill: _, isolates_builds: _, kept_manifests: _, replaced_node: _,
             device_release: _,

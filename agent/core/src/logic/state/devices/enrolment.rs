@@ -1,7 +1,7 @@
 //! Checks the join request of a machine that `discod install` has made a device.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -23,7 +23,7 @@ impl State {
         joiner: &mut JoiningNode,
     ) -> Result<(), CommandOutcome> {
         let role = joiner.labels.get(ROLE_LABEL).map(String::as_str);
-        if !self.allows(kinds::DEVICES) || role != Some(Role::Device.as_str()) {
+        if !self.allows(levels::DEVICES) || role != Some(Role::Device.as_str()) {
             return Ok(());
         }
         // An unknown token gets its own refusal.

@@ -2,7 +2,7 @@
 //! are fixed at its enrolment, and only `disco node set` changes them.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{
         State,
         apply::CommandOutcome,
@@ -50,7 +50,7 @@ impl State {
         &self,
         labels: &BTreeMap<String, T>,
     ) -> Result<(), String> {
-        if self.allows(kinds::DEVICES) && labels.contains_key(ROLE_LABEL) {
+        if self.allows(levels::DEVICES) && labels.contains_key(ROLE_LABEL) {
             return Err(format!(
                 "the label {ROLE_LABEL} is only for devices, which join with a token from `disco \
                  token create --role device`"

@@ -69,7 +69,7 @@ impl State {
             services,
             tasks,
             addresses,
-            kinds_allowed: self.kinds_allowed,
+            feature_level: self.feature_level,
             drill: self.drill,
             ..State::default()
         }

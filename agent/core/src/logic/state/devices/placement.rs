@@ -15,7 +15,7 @@
 //!   tasks and their data, as in a rollout, a failover or a restore.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, has_labels},
 };
 use disco_model::{
@@ -46,7 +46,7 @@ impl State {
 
     /// Decides whether a new placement selects devices. `service` is `None` for a new service.
     fn selects_devices(&self, spec: &ServiceSpec, service: Option<&ServiceRecord>) -> bool {
-        if !self.allows(kinds::DEVICES) {
+        if !self.allows(levels::DEVICES) {
             return false;
         }
         let Some(name) = spec.named_node() else { return self.label_of_no_server(spec).is_some() };
@@ -166,8 +166,9 @@ impl State {
         }
     }
 
-    /// Decides the placements of the services from before kind 14. A service that has tasks or data
-    /// has run on a server, and stays with the servers even if the one with its label is gone.
+    /// Decides the placements of the services from before feature level 14. A service that has
+    /// tasks or data has run on a server, and stays with the servers even if the one with its label
+    /// is gone.
     pub(in crate::logic::state) fn decide_older_placements(&mut self) {
         let selects_devices = |service: &&ServiceRecord| {
             let spec = service.spec();

@@ -3,7 +3,7 @@
 //! With `update.only`, a version goes to the devices that have one label. The others run the
 //! *former* version, which is the last one that was deployed without that option.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::ids::NodeId,
     services::{
@@ -19,7 +19,7 @@ impl State {
     pub(crate) fn is_fleet(&self, service: &ServiceRecord) -> bool {
         let spec = service.spec();
         spec.replicas == Replicas::EveryNode
-            && self.allows(kinds::DEVICES)
+            && self.allows(levels::DEVICES)
             && (spec.update.only.is_some() || self.has_devices_for(&service.name, spec))
     }
 

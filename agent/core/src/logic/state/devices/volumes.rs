@@ -4,7 +4,7 @@
 //! its services do not need.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, cluster::join::name_with_id_suffix},
 };
 use disco_model::{
@@ -119,7 +119,7 @@ impl State {
         version: &ModuleSet,
         declaration: &mut Declaration,
     ) {
-        if version.kind < Some(kinds::DEVICES) {
+        if version.feature_level < Some(levels::DEVICES) {
             return;
         }
         let is_concerned = |(name, spec): &(&String, &ServiceSpec)| {

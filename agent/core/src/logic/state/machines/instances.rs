@@ -1,11 +1,11 @@
 //! Tracks *instances*, the machines that the cluster launches at a provider such as AWS: which
 //! should exist, what the provider reports about them, and how many may be launched.
 //!
-//! All managers must compute the same state. So `allows(kinds::X)` keeps a newer rule off until the
-//! whole cluster has been upgraded to a release that has it.
+//! All managers must compute the same state. So `allows(levels::X)` keeps a newer rule off until
+//! the whole cluster has been upgraded to a release that has it.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -87,7 +87,7 @@ impl State {
         // Retain the times of the last launches even if they seem older than an hour. The cluster's
         // time may have jumped ahead, and then these launches must still count towards the hourly
         // limit.
-        let retained_min = if self.allows(kinds::LAUNCH_COUNT) {
+        let retained_min = if self.allows(levels::LAUNCH_COUNT) {
             LAUNCHES_KEPT.max(self.settings.max_launches_per_hour as usize)
         } else {
             0
@@ -239,7 +239,7 @@ impl State {
         problem: &str,
     ) -> CommandOutcome {
         let stamp = self.stamp_ms;
-        let allows_id_change = self.allows(kinds::SCRIPT_PROVIDER);
+        let allows_id_change = self.allows(levels::SCRIPT_PROVIDER);
         let Some(instance) = self.instances.get_mut(&operation) else {
             return CommandOutcome::refused("not_found", format!("no operation {operation}"));
         };
@@ -289,7 +289,7 @@ impl State {
     /// not count towards the hourly limit. If the reason is the same as before, no new event is
     /// added.
     fn launch_refused(&mut self, operation: OperationId, name: &str, problem: &str) {
-        if !self.allows(kinds::LAUNCH_COUNT) {
+        if !self.allows(levels::LAUNCH_COUNT) {
             return self.event("instance.failed", name, problem);
         }
         let launched_ms = self.instances.get(&operation).map(|i| i.launched_ms);

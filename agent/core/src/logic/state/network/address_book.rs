@@ -56,7 +56,7 @@ pub struct AddressBook {
     #[n(7)]
     pub(super) ordinals: BTreeMap<TaskNumber, u16>,
     /// What removed services have held, oldest first. All these blocks are also in `freed`. `None`
-    /// until a service is removed in a cluster that allows `kinds::FORMER_ADDRESSES`.
+    /// until a service is removed in a cluster that allows `levels::FORMER_ADDRESSES`.
     #[n(8)]
     removed_services: Option<VecDeque<(String, ServiceAddresses)>>,
 }

@@ -4,11 +4,12 @@
 //! A task keeps its address until its node has confirmed that it has stopped. So a task that may
 //! still run on an unreachable node never shares an address with its replacement.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
 use super::address_book::{AddressBook, offset_of};
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, services::declarations::VersionCause},
 };
 use core::net::SocketAddrV4;
@@ -30,7 +31,7 @@ impl State {
     /// each node and a block of addresses to each service, and frees those of removed nodes and
     /// services. If the range changes, the tasks that have addresses are replaced.
     pub(in crate::logic::state) fn update_addresses(&mut self) {
-        if !self.allows(kinds::NETWORK) {
+        if !self.allows(levels::NETWORK) {
             return;
         }
         let previous_range = self.addresses.as_ref().map(|book| book.range);
@@ -79,7 +80,7 @@ impl State {
     /// of removed nodes and services.
     fn allocate_node_and_service_addresses(&mut self, range: Ipv4Address) {
         // Older releases forget which blocks a removed service had.
-        let remembers_removed = self.allows(kinds::FORMER_ADDRESSES);
+        let remembers_removed = self.allows(levels::FORMER_ADDRESSES);
         let book = self.addresses.get_or_insert_default();
         book.range = range;
         book.set_nodes(&self.nodes);

@@ -5,7 +5,7 @@
 //! limits of a certificate authority, which would leave the name without a certificate for a week.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{ClockSetBack, State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
@@ -376,7 +376,7 @@ impl State {
         demanded_ms: Option<u64>,
     ) -> CommandOutcome {
         let now = self.stamp_ms;
-        let counts_retries = self.allows(kinds::CERTIFICATE_RETRIES);
+        let counts_retries = self.allows(levels::CERTIFICATE_RETRIES);
         let record = match self.certificate_entry(name.clone()) {
             Ok(record) => record,
             Err(refused) => return refused,
@@ -455,7 +455,7 @@ impl State {
     ) {
         let is_same =
             self.settings.certificates.as_ref().map(|it| &it.url) == new.map(|it| &it.url);
-        if is_same || !self.allows(kinds::CERTIFICATE_RETRIES) {
+        if is_same || !self.allows(levels::CERTIFICATE_RETRIES) {
             return;
         }
         for record in self.certificates.iter_mut().flat_map(|all| all.by_name.values_mut()) {

@@ -6,7 +6,7 @@
 //! Several projects can share a cluster, and must not be able to intercept each other's traffic.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{Revisions, SecretOrigin, State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -177,7 +177,7 @@ impl State {
             // No address is stored before the user can turn that off.
             if spec.public.is_some()
                 && spec.omits_addresses.is_none()
-                && self.allows(kinds::STORED_ADDRESSES)
+                && self.allows(levels::STORED_ADDRESSES)
             {
                 table.stores_addresses.push(service.clone());
             }

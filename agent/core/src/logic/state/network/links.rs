@@ -4,7 +4,7 @@
 //! *attached* to the cluster's overlay network connect directly. All other connections go through a
 //! proxy on each node.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::ids::NodeId,
     network::{
@@ -78,7 +78,7 @@ impl State {
         self.add_task_links(node, &local, &mut table, &mut callers);
         // Let clients from outside the cluster reach the public services.
         self.add_visitor_access(node, &local, &auth_ports, &mut table, &mut callers);
-        if callers.keys().any(|(caller, _)| *caller == VISITORS) && self.allows(kinds::DEVICES) {
+        if callers.keys().any(|(caller, _)| *caller == VISITORS) && self.allows(levels::DEVICES) {
             table.visitor_nodes = Some(self.servers().map(|server| server.id).collect());
         }
         for ((calling_service, called_service), caller_nodes) in callers {
@@ -466,7 +466,7 @@ impl State {
         // If no task is healthy, use those that are still starting. The replicas of a clustered
         // database, for example, become healthy only once they have reached each other. Older
         // releases lack this rule, so it is off until the whole cluster is upgraded.
-        if tasks.is_empty() && self.allows(kinds::NETWORK) {
+        if tasks.is_empty() && self.allows(levels::NETWORK) {
             let is_starting = |task: &TaskRecord| {
                 task.last_report.state == TaskState::Starting && task.last_report.pid != 0
             };

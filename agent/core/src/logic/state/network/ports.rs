@@ -3,11 +3,11 @@
 //! Every server opens such a port and forwards it to the service's tasks (replicas), so only one
 //! service may have it. A device's port opens only on that device. If another program already holds the port, the node reports a conflict.
 //!
-//! `allows(kinds::PORTS)` is true once the whole cluster runs a release that detects such
+//! `allows(levels::PORTS)` is true once the whole cluster runs a release that detects such
 //! conflicts, and that opens public ports for IPv6 too.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{
         State,
         apply::CommandOutcome,
@@ -50,7 +50,7 @@ impl State {
         project: &ProjectName,
         services: &BTreeMap<String, ServiceSpec>,
     ) -> Result<(), String> {
-        if !self.allows(kinds::PORTS) {
+        if !self.allows(levels::PORTS) {
             return Ok(());
         }
         let of_other_projects = self
@@ -198,7 +198,7 @@ impl State {
         let is_recorded = self.ports_in_use(&conflict.port.target, node).any(|recorded| {
             (&recorded.port, recorded.only_ipv6) == (&conflict.port, conflict.only_ipv6)
         });
-        self.allows(kinds::PORTS) && self.nodes.contains_key(&node) && is_declared && !is_recorded
+        self.allows(levels::PORTS) && self.nodes.contains_key(&node) && is_declared && !is_recorded
     }
 
     /// Records that another program on `node` holds a public port of a service, so that the node
@@ -349,7 +349,7 @@ impl State {
         let mut descriptions = Vec::new();
         // There is nothing to tell if the upgrade is finished, or if this is a local cluster whose
         // nodes all have loopback addresses.
-        if self.allows(kinds::PORTS) || !self.has_non_loopback_nodes() {
+        if self.allows(levels::PORTS) || !self.has_non_loopback_nodes() {
             return descriptions;
         }
         for service in self.services.values() {
@@ -373,7 +373,7 @@ impl State {
     /// Adds the IPv6 ports and the firewall rules to `table`, the network configuration that is
     /// sent to `node`. `table` must already list the public IPv4 ports that the node forwards.
     pub(super) fn add_ipv6_and_firewall_ports(&self, node: NodeId, table: &mut LinkTable) {
-        if self.allows(kinds::PORTS) {
+        if self.allows(levels::PORTS) {
             // List the ports of tasks that fail to start. The node checks whether another program
             // holds them.
             self.add_ports_to_check(node, table);

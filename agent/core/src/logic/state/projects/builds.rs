@@ -5,7 +5,7 @@
 //! builds on one node wait for each other.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded, services::declarations::has_labels},
 };
 use disco_model::{
@@ -204,7 +204,7 @@ impl State {
             .into_iter()
             .map(|(name, limit)| (format!("BUILD_{name}"), limit.to_string()))
             .chain(user_namespace.map(|mode| ("BUILD_USER_NAMESPACE".into(), mode.into())));
-        let memory_limit = if self.allows(kinds::MEMORY_OPTIONS) {
+        let memory_limit = if self.allows(levels::MEMORY_OPTIONS) {
             // Without a limit, the node overwrites `BUILD_MEMORY` with its free memory, unless its
             // release is too old for that.
             options.memory

@@ -8,7 +8,7 @@
 
 use super::secrets::{SecretOrigin, SecretRecord};
 use crate::logic::{
-    kinds,
+    levels,
     state::{
         State,
         services::{declarations::InitializingDependents, migrations::SecretMigration},
@@ -78,8 +78,9 @@ impl State {
     }
 
     /// Replaces plain text in the stored specs with the secrets that `declaration` has in its
-    /// place, if they have the same value. Releases before kind 14 stored variables in hooks and
-    /// health checks that way. The deploy then finds nothing changed, and restarts no service.
+    /// place, if they have the same value. Releases before feature level 14 stored variables in
+    /// hooks and health checks that way. The deploy then finds nothing changed, and restarts no
+    /// service.
     pub(crate) fn convert_plain_text(
         &mut self,
         project: &ProjectName,
@@ -189,7 +190,7 @@ impl State {
         declaration: &Declaration,
         version: &ModuleSet,
     ) -> Result<(), String> {
-        if !self.allows(kinds::SECRET_NAMES) || version.was_deployed.is_some() {
+        if !self.allows(levels::SECRET_NAMES) || version.was_deployed.is_some() {
             return Ok(());
         }
         for (name, key) in &version.scope().secret_keys {
@@ -414,7 +415,7 @@ impl State {
         // A project that was removed and created again has forgotten the volumes of its stacks, but
         // the secret has its own list. That list counts once the whole cluster is upgraded to know
         // it.
-        self.allows(kinds::KEPT_SECRETS)
+        self.allows(levels::KEPT_SECRETS)
             && !self.volumes_needing_retained_secret(project, secret).is_empty()
     }
 

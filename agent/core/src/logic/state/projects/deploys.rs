@@ -6,7 +6,7 @@
 //! rolled back to an earlier version. A *preview* is a temporary project that runs one git branch.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
@@ -343,7 +343,7 @@ impl State {
         // All managers must compute the same state. So until the whole cluster is upgraded to a
         // release that records failures, only switch versions, without marking the current one as
         // failed.
-        if !self.allows(kinds::FAILED_UPDATES) {
+        if !self.allows(levels::FAILED_UPDATES) {
             self.switch_to_earlier_version(project, target, permissions);
             return;
         }

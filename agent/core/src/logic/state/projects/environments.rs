@@ -4,7 +4,7 @@
 //! project's use of a public host name, a host path, or another project's volume. Two environments
 //! may claim the same thing only if a user explicitly shares it.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::shell,
     network::public::PublicName,
@@ -88,7 +88,7 @@ impl State {
     ) -> ClaimRules {
         // Nothing is restricted until the whole cluster is upgraded to a release with these rules.
         // Previews of git branches have rules of their own.
-        if !self.allows(kinds::ENVIRONMENTS) || self.preview_info(project).is_some() {
+        if !self.allows(levels::ENVIRONMENTS) || self.preview_info(project).is_some() {
             return ClaimRules::default();
         }
         let services = services.iter().collect();
@@ -258,7 +258,7 @@ impl State {
         let claims = self.claims_of(project);
         // All managers must compute the same state, so nothing is stored until the whole cluster is
         // upgraded to a release that separates environments.
-        if claims.is_empty() || !self.allows(kinds::ENVIRONMENTS) {
+        if claims.is_empty() || !self.allows(levels::ENVIRONMENTS) {
             return;
         }
         let deployed_id = self.deployed_version_of(project).map(|deployed| deployed.version);

@@ -5,7 +5,7 @@
 //! `disco down`, no spec may contain the digest, so it is stored separately.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -54,7 +54,7 @@ impl State {
     ) -> Option<(String, Digest)> {
         let container = self.services.get(service)?.spec().container.as_ref()?;
         let Image { name, digest } = &container.image;
-        if !self.allows(kinds::COMPOSE_RULES)
+        if !self.allows(levels::COMPOSE_RULES)
             || !container.is_from_compose()
             || self.is_pushed(&full_name(name))
         {

@@ -3,7 +3,7 @@
 //! An option of the cluster has the value that cluster.js declares. Otherwise it has its *stored*
 //! value, which comes from client.js, or else its default.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     cluster::settings::{DnsProvider, OptionOrigins, Settings, SettingsChange},
     projects::{
@@ -57,7 +57,7 @@ impl State {
         let names_one = declaration.backups.as_ref().is_some_and(|options| {
             options.external_storage().is_some() || options.stays_on_nodes.is_some()
         });
-        if names_one || !self.allows(kinds::DELETED_OPTIONS) {
+        if names_one || !self.allows(levels::DELETED_OPTIONS) {
             return None;
         }
         let current = self.script_of(project)?.backups.as_deref()?;
@@ -125,7 +125,7 @@ impl State {
     /// options its script declares.
     pub(crate) fn lacks_option_origins(&self, project: &ProjectName) -> bool {
         project.is_first()
-            && self.allows(kinds::DELETED_OPTIONS)
+            && self.allows(levels::DELETED_OPTIONS)
             && self.script.applied != 0
             && self.script.option_origins.is_none()
     }
@@ -136,7 +136,7 @@ impl State {
         project: &ProjectName,
         change: &SettingsChange,
     ) {
-        if !project.is_first() || !self.allows(kinds::DELETED_OPTIONS) {
+        if !project.is_first() || !self.allows(levels::DELETED_OPTIONS) {
             return;
         }
         let defaults = Settings::default();

@@ -4,7 +4,7 @@
 //! a project that has changed in the meantime.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -55,7 +55,7 @@ impl State {
     /// Records that a hook has scaled the service. That counts as autoscaling, so it does not
     /// invalidate a plan.
     pub(in crate::logic::state) fn note_scaled_by_script(&mut self, name: &str) {
-        if self.allows(kinds::SAVED_PLANS)
+        if self.allows(levels::SAVED_PLANS)
             && let Some(service) = self.services.get_mut(name)
         {
             service.is_scaled_by_script = Some(true);

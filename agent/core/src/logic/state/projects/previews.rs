@@ -12,7 +12,7 @@ use super::{
     secrets::SecretOrigin,
 };
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
@@ -288,7 +288,7 @@ impl State {
     ) -> Option<ProjectName> {
         // Eviction is off until the whole cluster is upgraded to a release that has it. It also
         // pauses while git is not polled, because the times of the pushes may be outdated.
-        if !self.allows(kinds::ENVIRONMENTS) || !self.is_polling(service) {
+        if !self.allows(levels::ENVIRONMENTS) || !self.is_polling(service) {
             return None;
         }
         let branches = service.deploy.as_ref()?.branches.as_ref()?;
@@ -447,7 +447,7 @@ impl State {
     /// Generated secrets do not count, so that a removed preview returns under its own name.
     fn has_leftover_secrets(&self, project: &ProjectName) -> bool {
         let mut origins = self.secrets_of(project).map(|(_, record)| &record.set_by);
-        self.allows(kinds::KEPT_SECRETS)
+        self.allows(levels::KEPT_SECRETS)
             && origins.any(|origin| *origin != Some(SecretOrigin::Generated))
     }
 

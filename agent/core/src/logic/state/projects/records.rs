@@ -8,7 +8,7 @@
 
 use super::plan_base::stale_plan;
 use crate::logic::{
-    kinds,
+    levels,
     state::{KvRecord, State, apply::CommandOutcome, services::migrations::SecretMigration},
 };
 use disco_model::{
@@ -28,7 +28,8 @@ pub struct ProjectRecord {
     pub script: ScriptRecord,
     #[n(1)]
     pub kv: BTreeMap<String, KvRecord>,
-    /// Set if the project is the preview of a git branch, and is removed with that branch (kind 9).
+    /// Set if the project is the preview of a git branch, and is removed with that branch (feature
+    /// level 9).
     #[n(2)]
     pub preview: Option<PreviewInfo>,
 }
@@ -40,7 +41,8 @@ pub struct PreviewInfo {
     pub parent: ProjectName,
     #[n(1)]
     pub branch: String,
-    /// It has given its place to a newer branch, and keeps only its data and secrets (kind 10).
+    /// It has given its place to a newer branch, and keeps only its data and secrets (feature level
+    /// 10).
     #[n(2)]
     pub is_parked: Option<bool>,
 }
@@ -277,7 +279,7 @@ impl State {
 
     /// Adds the mounts of those of these services that have any to `mounts_before_down`.
     fn remember_mounts(&mut self, project: &ProjectName, names: &[String]) {
-        if !self.allows(kinds::MOUNTS_BEFORE_DOWN) {
+        if !self.allows(levels::MOUNTS_BEFORE_DOWN) {
             return;
         }
         for name in names {

@@ -5,7 +5,7 @@
 //! skip the versions that are marked as failed.
 
 use super::{compose_secrets::SecretChanges, version_diff::has_other_content};
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::codec::fingerprint_of,
     projects::{
@@ -315,7 +315,7 @@ impl State {
     /// Stores the failed `task` of the service `name` in the version that the service is rolling
     /// out, unless that has one already. Call it before the service is changed or removed.
     pub(in crate::logic::state) fn record_failed_task(&mut self, name: &str, task: Option<String>) {
-        if self.allows(kinds::DEPLOY_RECORDS)
+        if self.allows(levels::DEPLOY_RECORDS)
             && let Some(task) = task
             && let Some(service) = self.services.get(name)
             && let Some(number) = self.version_being_rolled_out(service)
@@ -435,7 +435,7 @@ impl State {
         // Earlier releases always go back by one version. All managers must agree, so that rule
         // applies to the unnumbered versions of those releases, and until the whole cluster is
         // upgraded.
-        let uses_old_rule = current.number.is_none() || !self.allows(kinds::NAMED_CHANGES);
+        let uses_old_rule = current.number.is_none() || !self.allows(levels::NAMED_CHANGES);
         if previous_is_deployed || uses_old_rule {
             return script.previous_version();
         }
@@ -453,7 +453,7 @@ impl State {
         project: &ProjectName,
         target: Option<u32>,
     ) -> Option<PriorServices> {
-        let supports_partial_rollbacks = self.allows(kinds::NAMED_CHANGES);
+        let supports_partial_rollbacks = self.allows(levels::NAMED_CHANGES);
         if !supports_partial_rollbacks {
             return None;
         }
@@ -488,7 +488,7 @@ impl State {
     ) -> Option<PriorServices> {
         // Rollbacks are not limited until the whole cluster is upgraded to a release that can do
         // so.
-        if !self.allows(kinds::NAMED_CHANGES) {
+        if !self.allows(levels::NAMED_CHANGES) {
             return None;
         }
         let mut scope = PriorServices::new();

@@ -4,7 +4,7 @@
 //! deploy's options, such as the selected services and the `external` networks and volumes.
 
 use super::environments::{ClaimRules, project_in_message};
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::shell,
     projects::{
@@ -64,10 +64,9 @@ impl State {
     /// stored. The version then declares the same specs after an upgrade as before, so nothing
     /// restarts.
     fn remove_features_newer_than(&self, version: &ModuleSet, declaration: &mut Declaration) {
-        // `kind` is the cluster's feature level when the version was stored. Before containers
-        // could have static IP addresses, Disco dropped the DNS servers that pointed to such an
-        // address.
-        let predates_fixed_addresses = version.kind < Some(kinds::FIXED_ADDRESSES);
+        // Before containers could have static IP addresses, Disco dropped the DNS servers that
+        // pointed to such an address.
+        let predates_fixed_addresses = version.feature_level < Some(levels::FIXED_ADDRESSES);
         if predates_fixed_addresses {
             remove_fixed_name_servers(declaration);
         }
@@ -115,10 +114,10 @@ impl State {
             return;
         }
         let Some(configured_host) = self.deploy_public_name(project) else { return };
-        // Old Disco releases gave the configured host only to git commits, not to manual deploys.
-        // A manual deploy from such a release keeps its host names. `kind` numbers the release that
-        // stored the version, and `ENVIRONMENTS` is the first release with the new rule.
-        let is_from_old_release = version.kind < Some(kinds::ENVIRONMENTS);
+        // Old Disco releases gave the configured host only to git commits, not to manual deploys. A
+        // manual deploy from such a release keeps its host names. `ENVIRONMENTS` is the first
+        // feature level with the new rule.
+        let is_from_old_release = version.feature_level < Some(levels::ENVIRONMENTS);
         let is_manual_deploy = version.commit.is_none();
         if is_from_old_release && is_manual_deploy {
             return;
@@ -303,7 +302,7 @@ impl State {
         // An automatic rollback records the version that it undoes in the project's field `failed`.
         let is_auto_rollback =
             self.script_of(project).is_some_and(|record| record.failed.is_some());
-        is_dry_run || (self.allows(kinds::KEPT_SHARING) && !is_auto_rollback)
+        is_dry_run || (self.allows(levels::KEPT_SHARING) && !is_auto_rollback)
     }
 
     /// Returns the first network or volume of `spec` that the project already shares with another

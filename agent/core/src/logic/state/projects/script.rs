@@ -6,7 +6,7 @@
 
 use super::{compose_secrets::SecretChanges, records::no_project};
 use crate::logic::{
-    kinds,
+    levels,
     state::{
         State, apply::CommandOutcome, cluster::restore::UNKNOWN_DIGEST, events::bounded,
         stop_by_other_login,
@@ -306,7 +306,7 @@ impl State {
         self.record_untouched(project, declaration);
         // All managers must compute the same state, so this waits until the whole cluster is
         // upgraded.
-        if self.allows(kinds::NAMED_CHANGES) {
+        if self.allows(levels::NAMED_CHANGES) {
             self.record_effect(project, declaration, secrets);
         }
     }
@@ -343,7 +343,7 @@ impl State {
             script.builds.clone_from(&declaration.builds);
         }
         // Volumes are not merged until the whole cluster is upgraded to a release that can do so.
-        if !self.allows(kinds::LOCAL_VOLUMES) {
+        if !self.allows(levels::LOCAL_VOLUMES) {
             return Vec::new();
         }
         self.begin_merges(project, declaration)
@@ -372,7 +372,7 @@ impl State {
 
         // `disco restart` marks the containers so that they keep their files. Storing a changed
         // secret may just have cleared that mark, so set it again. Older releases lack this step.
-        if self.allows(kinds::SAFE_RESTARTS) {
+        if self.allows(levels::SAFE_RESTARTS) {
             for name in &restarted {
                 self.keep_containers(name);
             }
@@ -430,7 +430,7 @@ impl State {
     /// of replacing them, so that they keep the files that they have written. This is off until the
     /// whole cluster is upgraded to a release that supports it.
     fn restarts_existing_containers(&self, version: &ModuleSet) -> bool {
-        self.allows(kinds::RESTARTS_WITH_FILES) && version.scope().keeps_containers
+        self.allows(levels::RESTARTS_WITH_FILES) && version.scope().keeps_containers
     }
 
     /// Starts the project's stopped services when a new version is deployed, except those that a
@@ -445,7 +445,7 @@ impl State {
     ) {
         // In earlier releases, an automatic rollback did start them. All managers must compute the
         // same state, so that behavior stays until the whole cluster is upgraded.
-        let is_cluster_upgraded = self.allows(kinds::NAMED_CHANGES);
+        let is_cluster_upgraded = self.allows(levels::NAMED_CHANGES);
         let leaves_stopped = cause.is_auto_rollback && is_cluster_upgraded;
         if cause.is_new_version && !leaves_stopped {
             let deployed =
@@ -471,7 +471,7 @@ impl State {
         spec: &mut ServiceSpec,
         is_new_version: bool,
     ) {
-        let is_cluster_upgraded = self.allows(kinds::VERSIONS);
+        let is_cluster_upgraded = self.allows(levels::VERSIONS);
         let Some(service) = self.services.get_mut(name) else { return };
         // A declaration overrides any number of replicas that a user has set by hand.
         service.manual_replicas = None;
@@ -621,8 +621,8 @@ impl State {
     /// volumes.
     ///
     /// All managers must reach the same result. So a newer rule is guarded by
-    /// `self.allows(kinds::X)`, which is true once the whole cluster has been upgraded to the Disco
-    /// release with the label X.
+    /// `self.allows(levels::X)`, which is true once the whole cluster has been upgraded to the
+    /// Disco release with the label X.
     fn check_services_fit_together(
         &self,
         project: &ProjectName,
@@ -632,7 +632,7 @@ impl State {
         // Do not check the dependencies of services that a partial deploy, like `disco up web`,
         // skips. A user may have removed those dependencies on purpose.
         let is_skipped =
-            |name: &str| self.allows(kinds::NAMED_CHANGES) && declaration.is_untouched(name);
+            |name: &str| self.allows(levels::NAMED_CHANGES) && declaration.is_untouched(name);
         self.check_dependencies(project, &declaration.services, &is_skipped)?;
         self.check_public(project, &declaration.services)?;
         self.check_ports(project, &declaration.services)?;
@@ -654,7 +654,7 @@ impl State {
         // user's machine. In a dry run, the client may not have sent that information yet.
         let are_volumes_unknown = is_dry_run && !declaration.missing_files().is_empty();
         // Services that share a volume must be able to run on one node.
-        if self.allows(kinds::LOCAL_VOLUMES) && !are_volumes_unknown {
+        if self.allows(levels::LOCAL_VOLUMES) && !are_volumes_unknown {
             self.check_volumes_are_colocated(project, declaration)?;
         }
         Ok(())
@@ -709,7 +709,7 @@ impl State {
         let max = self.capacity().tasks;
         // Earlier releases do not check this, so the limit applies once the whole cluster is
         // upgraded.
-        if replicas > max && self.allows(kinds::CAPACITY) {
+        if replicas > max && self.allows(levels::CAPACITY) {
             return Err(format!(
                 "the cluster would have {replicas} tasks, the most is {max}; lower `replicas`, or \
                  start a second cluster"
@@ -727,7 +727,7 @@ impl State {
     ) -> CommandOutcome {
         let error = bounded(error, SCRIPT_ERROR_BYTES_MAX);
         // Once the whole cluster is upgraded, the text lists the errors of all failing hooks.
-        let lists_all_hooks = self.allows(kinds::HOOK_RECORDS);
+        let lists_all_hooks = self.allows(levels::HOOK_RECORDS);
         let Some(script) = self.script_mut(project) else { return no_project(project) };
         // The event gets only the first line, which contains the error and its position. The status
         // contains the whole stack, and then the errors of other hooks.
@@ -783,7 +783,7 @@ impl State {
         term: u64,
     ) -> CommandOutcome {
         // Once the whole cluster is upgraded, the hook also runs again after each apply.
-        let runs_per_apply = self.allows(kinds::LEADER_HOOK_PER_APPLY);
+        let runs_per_apply = self.allows(levels::LEADER_HOOK_PER_APPLY);
         let Some(script) = self.script_mut(project) else { return no_project(project) };
         // If a new version is stored but not applied yet, the call that has completed belongs to
         // the previous version. It must not keep the new version's hook from running.

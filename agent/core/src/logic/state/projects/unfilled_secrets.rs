@@ -4,7 +4,7 @@
 //! A database that was set up with that text as its password still has it, so giving its clients
 //! the real secret would lock them out.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     problem::Problem,
     projects::{
@@ -47,9 +47,9 @@ impl State {
         let Some(deployed) = self.script_of(project).and_then(|script| script.deployed()) else {
             return Ok(());
         };
-        // A script runs by the rules of the Disco release that stored it, which `kind` numbers.
-        // Before the release `PLAIN_VALUES`, these rules include the bug, so no password changes.
-        let was_stored_after_fix = version.kind >= Some(kinds::PLAIN_VALUES);
+        // A script runs by the rules of the feature level at which it was stored. Before
+        // `PLAIN_VALUES`, these rules include the bug, so no password changes.
+        let was_stored_after_fix = version.feature_level >= Some(levels::PLAIN_VALUES);
         if !was_stored_after_fix {
             return Ok(());
         }

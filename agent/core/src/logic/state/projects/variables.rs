@@ -9,7 +9,7 @@
 //! explicitly replaces the variable's value.
 
 use super::secrets::SecretRecord;
-use crate::logic::{kinds, seal::derived_key, state::State};
+use crate::logic::{levels, seal::derived_key, state::State};
 use disco_model::{
     base::codec::{fingerprint, fingerprint_of},
     projects::{
@@ -197,7 +197,7 @@ impl State {
         project: &ProjectName,
         secrets_key: Option<&[u8]>,
     ) -> Option<StoredVariables> {
-        if !self.allows(kinds::VARIABLES) {
+        if !self.allows(levels::VARIABLES) {
             return None;
         }
         // Each deploy stores a version of the project. Get the one that is running, if any.
@@ -224,7 +224,7 @@ impl State {
             manifest,
             has_version: running_version.is_some(),
             comparison,
-            has_secrets_in_all_fields: self.allows(kinds::SECRETS_IN_ALL_FIELDS).then_some(true),
+            has_secrets_in_all_fields: self.allows(levels::SECRETS_IN_ALL_FIELDS).then_some(true),
             ..StoredVariables::default()
         };
         for (name, record) in self.secrets_of(project) {

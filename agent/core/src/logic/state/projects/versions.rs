@@ -13,7 +13,7 @@ use super::{
     version_diff::{changed_files, differences},
 };
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
@@ -76,7 +76,7 @@ impl State {
         let stored = self.version_to_store(index, version);
         // Versions get numbers only once the whole cluster is upgraded to a release that knows
         // them.
-        let uses_numbers = self.allows(kinds::VERSIONS);
+        let uses_numbers = self.allows(levels::VERSIONS);
         let Some(script) = self.script_mut(project) else { return no_project(project) };
         let differs_from_current = if uses_numbers {
             add_numbered_version(script, stored)
@@ -120,7 +120,7 @@ impl State {
             version: index,
             pushed_ms: self.stamp_ms,
             // Identifies the Disco release that makes this apply.
-            kind: self.kind_of_new_versions(),
+            feature_level: self.feature_level_of_new_versions(),
             files,
             secrets,
             images,
@@ -135,9 +135,9 @@ impl State {
         }
     }
 
-    /// See `ModuleSet::kind`.
-    pub(crate) fn kind_of_new_versions(&self) -> Option<u32> {
-        self.allows(kinds::FAILED_UPDATES).then(|| self.kinds_allowed())
+    /// See `ModuleSet::feature_level`.
+    pub(crate) fn feature_level_of_new_versions(&self) -> Option<u32> {
+        self.allows(levels::FAILED_UPDATES).then(|| self.feature_level())
     }
 
     /// Checks a new version of the project as far as that is possible without running its script.
@@ -254,7 +254,7 @@ impl State {
     /// whole cluster is upgraded to a release that can. This waits for an apply or a rollback, so
     /// that an upgrade alone changes no service.
     fn enable_volumes_for_local_paths(&mut self, project: &ProjectName) {
-        if self.allows(kinds::LOCAL_VOLUMES)
+        if self.allows(levels::LOCAL_VOLUMES)
             && let Some(script) = self.script_mut(project)
         {
             script.local_volumes.get_or_insert_default();
@@ -264,8 +264,8 @@ impl State {
     /// Makes the script's `leader()` hook run once for the newly activated modules, even if the
     /// leader stays the same.
     fn rearm_leader_hook(&mut self, project: &ProjectName) {
-        // Earlier releases (before kind 7) call the hook only after an election.
-        let calls_again = self.allows(kinds::LEADER_HOOK_PER_APPLY);
+        // Earlier releases (before feature level 7) call the hook only after an election.
+        let calls_again = self.allows(levels::LEADER_HOOK_PER_APPLY);
         if calls_again && let Some(script) = self.script_mut(project) {
             script.led_term = 0;
         }
@@ -348,7 +348,7 @@ impl State {
             Err(refused) => return refused,
         };
         // Version numbers and the rollback flag are stored only once the whole cluster is upgraded.
-        let is_cluster_upgraded = self.allows(kinds::VERSIONS);
+        let is_cluster_upgraded = self.allows(levels::VERSIONS);
         let Some(script) = self.script_mut(project) else { return no_project(project) };
         if is_cluster_upgraded {
             number_legacy_versions(script);
@@ -369,7 +369,7 @@ impl State {
     pub(super) fn record_rollback(&mut self, project: &ProjectName) {
         let Some(script) = self.script_of(project) else { return };
         let Some(number) = script.current().and_then(|current| current.number) else { return };
-        if !self.allows(kinds::DEPLOY_RECORDS) {
+        if !self.allows(levels::DEPLOY_RECORDS) {
             return;
         }
         let request = script.requested_by.as_ref().filter(|(id, _)| *id == script.version);
@@ -604,10 +604,9 @@ fn refresh_stored_version(stored: &mut ModuleSet, new: ModuleSet) {
     stored.version = new.version;
     stored.files = new.files;
     stored.permissions = new.permissions;
-    // `evaluation` is the script's cached output. `kind` identifies the Disco release that made the
-    // apply.
+    // `evaluation` is the script's cached output.
     stored.evaluation = new.evaluation;
-    stored.kind = new.kind;
+    stored.feature_level = new.feature_level;
     // `untouched` has the specs of the services that a partial deploy has skipped. They may have
     // changed since, so clear it. It is filled in again when the version is deployed.
     stored.untouched = None;
@@ -625,7 +624,7 @@ fn versions_needed_for_rollback(script: &ScriptRecord, new: &ModuleSet) -> Vec<O
     let mut needed = vec![new.number, new.previous];
     // If the cluster is upgraded far enough, a rollback skips failed versions and those that only
     // started services. So it may need an older version than the direct predecessor.
-    if new.kind >= Some(kinds::NAMED_CHANGES) {
+    if new.feature_level >= Some(levels::NAMED_CHANGES) {
         for start in [script.deployed(), Some(new)].into_iter().flatten() {
             needed.push(last_working_version(script, start).and_then(|target| target.number));
         }

@@ -1,7 +1,7 @@
 //! Which processors the nodes have, and which of them can run a pushed image.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -20,7 +20,7 @@ impl State {
     /// The command to propose if a node reports another architecture than its record has.
     pub(crate) fn architecture_change(&self, node: NodeId, reported: &str) -> Option<Command> {
         let is_new = self.nodes.get(&node)?.architecture.as_deref() != Some(reported);
-        (is_new && is_name(reported) && self.allows(kinds::BUILDS))
+        (is_new && is_name(reported) && self.allows(levels::BUILDS))
             .then(|| Command::NodeArchitecture { node, architecture: reported.into() })
     }
 

@@ -5,7 +5,7 @@
 //! leader's clock, so `plan/services/conditions.rs` adds that.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, TurnBackup},
 };
 use disco_model::{
@@ -215,7 +215,7 @@ impl<'a> Assessor<'a> {
     ///
     /// The event `service.healthy` depends on this result, and all managers must add the same
     /// events. So any new rule here must apply only once the whole cluster is upgraded (see
-    /// `kinds.rs`).
+    /// `levels.rs`).
     pub(in crate::logic::state) fn is_ready(&self, service: &ServiceRecord) -> bool {
         // The task of `disco run`, of a build or of a migration is never rolled out.
         let is_rolled_out =
@@ -402,7 +402,7 @@ impl<'a> Assessor<'a> {
             let Some(volume) = state.volume(name) else { continue };
             let is_lost =
                 state.nodes.get(&volume.node).is_some_and(|node| node.state == NodeState::Lost);
-            let is_needed = || !state.allows(kinds::LATE_UPDATES) || !state.is_on_each_node(name);
+            let is_needed = || !state.allows(levels::LATE_UPDATES) || !state.is_on_each_node(name);
             if !is_lost || !is_needed() {
                 continue;
             }
@@ -410,7 +410,7 @@ impl<'a> Assessor<'a> {
             // over. During a planned reboot it does not, so the service must wait for the node, as
             // if it had no standby. Releases before `PLANNED_REBOOTS` made no such exception.
             let waits_for_reboot =
-                state.allows(kinds::PLANNED_REBOOTS) && state.is_absence_planned(volume.node);
+                state.allows(levels::PLANNED_REBOOTS) && state.is_absence_planned(volume.node);
             let uses_standby = state.standby_of(volume.number).is_some() && !waits_for_reboot;
             let has_mirror = state.mirror(volume.number).is_some();
             let is_on_cloud_disk = state.disk(volume.number).is_some();
@@ -446,7 +446,7 @@ impl<'a> Assessor<'a> {
         let alive_tasks = || state.judged_tasks(service).filter(|task| state.is_alive(task));
         // A task on an absent node is not starting. It counts as missing.
         let is_counted = |task: &&TaskRecord| {
-            !state.allows(kinds::LATE_UPDATES)
+            !state.allows(levels::LATE_UPDATES)
                 || state.is_present(task.node)
                 || task.last_report.state.ended()
         };

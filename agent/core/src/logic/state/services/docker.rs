@@ -7,7 +7,7 @@
 
 use super::declarations::has_labels;
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
@@ -95,7 +95,7 @@ impl State {
         // container with the right name there could receive the connections meant for a database.
         let node = self.nodes.get(&id).filter(|node| node.is_trusted())?;
         // Older releases cannot read the command, so wait until the whole cluster is upgraded.
-        if !self.allows(kinds::DOCKER) {
+        if !self.allows(levels::DOCKER) {
             return None;
         }
         let reported = reported?;

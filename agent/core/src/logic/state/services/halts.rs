@@ -6,7 +6,7 @@
 
 use super::declarations::no_service;
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -98,7 +98,7 @@ impl State {
     /// Records that `login` has stopped these services. If another login has already stopped one of
     /// them, that login stays recorded. Otherwise a script's `stop` and `up` would start it again.
     pub(in crate::logic::state) fn record_stop_author(&mut self, names: &[String], login: &str) {
-        if !self.allows(kinds::STOP_AUTHORS) {
+        if !self.allows(levels::STOP_AUTHORS) {
             return;
         }
         let author = StopAuthor { login: login.to_owned(), at_ms: self.stamp_ms };
@@ -185,7 +185,7 @@ impl State {
             // discard its outdated tasks. This is off until all managers run a release that does
             // so.
             let has_started = manual_stop.is_none();
-            if has_started && self.allows(kinds::NAMED_CHANGES) {
+            if has_started && self.allows(levels::NAMED_CHANGES) {
                 self.resume_as_declared(name);
             }
         }

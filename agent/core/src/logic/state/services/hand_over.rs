@@ -5,7 +5,7 @@
 //! over. After a restart, that is all files. If an update adds a volume, it is the files at the
 //! volume's mount point, which then fill the volume.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::{ids::NodeId, per_node},
     cluster::node::NodeRecord,
@@ -133,7 +133,7 @@ impl State {
     pub(in crate::logic::state) fn keep_containers(&mut self, name: &str) {
         // All managers must compare alike, so the older comparison applies until the whole cluster
         // is upgraded.
-        let is_alike = if self.allows(kinds::SAFE_RESTARTS) {
+        let is_alike = if self.allows(levels::SAFE_RESTARTS) {
             ServiceSpec::differs_only_in_file_contents
         } else {
             ServiceSpec::differs_only_in_uploads
@@ -182,7 +182,7 @@ impl State {
                 });
                 // The restart of a single task is no update.
                 let is_restart_unfinished = service.rollout != Rollout::Done
-                    || (self.allows(kinds::DEVICES)
+                    || (self.allows(levels::DEVICES)
                         && !task.should_run
                         && (is_followed || self.lacks_replica(service, node)));
                 is_restart_unfinished
@@ -332,7 +332,7 @@ impl State {
     pub(super) fn pin_hostname_number(&mut self, name: &str) -> Option<u64> {
         // `HAND_OVER` is the release that added fixed host names. All managers must compute the
         // same state, so the rule is off until they all run it.
-        if !self.allows(kinds::HAND_OVER) {
+        if !self.allows(levels::HAND_OVER) {
             return None;
         }
         let service = self.services.get(name)?;

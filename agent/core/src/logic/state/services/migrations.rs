@@ -6,7 +6,7 @@
 //! whether one is due or running, and the field `rollout` is the status of its update.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -56,7 +56,7 @@ impl State {
         &self,
         service: &ServiceRecord,
     ) -> bool {
-        self.allows(kinds::SECRET_MIGRATIONS)
+        self.allows(levels::SECRET_MIGRATIONS)
             && service.migration.is_some()
             && service.rerun.is_none()
             && service.completed_spec().is_some_and(|last| last.migrates_like(service.spec()))
@@ -72,7 +72,7 @@ impl State {
         choice: SecretMigration,
     ) {
         let Some(service) = self.services.get(name) else { return };
-        let may_run = self.allows(kinds::SECRET_MIGRATIONS)
+        let may_run = self.allows(levels::SECRET_MIGRATIONS)
             && service.spec().migration_command.is_some()
             && service.rollout == Rollout::InProgress
             && service_of_one_off(name).is_none()
@@ -84,7 +84,7 @@ impl State {
             SecretMigration::Skip if self.migrates_only_for_secret(service) => None,
             _ => service.migration,
         };
-        let is_urgent = self.allows(kinds::SECRET_MIGRATIONS)
+        let is_urgent = self.allows(levels::SECRET_MIGRATIONS)
             && choice == SecretMigration::Skip
             && migration.is_none()
             && service.has_worked();
@@ -101,7 +101,7 @@ impl State {
 
     /// Sets `ServiceRecord::is_rolled_back`.
     pub(in crate::logic::state) fn set_rolled_back(&mut self, name: &str, is_rolled_back: bool) {
-        let value = (is_rolled_back && self.allows(kinds::SECRET_MIGRATIONS)).then_some(true);
+        let value = (is_rolled_back && self.allows(levels::SECRET_MIGRATIONS)).then_some(true);
         self.services.entry(name.to_owned()).and_modify(|service| service.is_rolled_back = value);
     }
 
@@ -170,7 +170,7 @@ impl State {
         service.migration == Some(Migration::Due)
             && service.rollout == Rollout::InProgress
             // A user may have stopped the service so that nothing writes to its database.
-            && !(service.is_stopped() && self.allows(kinds::STOP_AUTHORS))
+            && !(service.is_stopped() && self.allows(levels::STOP_AUTHORS))
             && !self.waits_for_prerequisites(service)
             && is_free(migration_name(&service.name))
     }
@@ -214,7 +214,7 @@ impl State {
             report.state == TaskState::Exited && report.exit == Some(ProcessExit::Code(0));
         // If a failover restores a backup from before this time, the migration must run again. The
         // time is stored only once the whole cluster runs a release that knows this rule.
-        let finished_ms = self.allows(kinds::STACK_FAILOVER).then_some(self.stamp_ms);
+        let finished_ms = self.allows(levels::STACK_FAILOVER).then_some(self.stamp_ms);
 
         if let Some(service) =
             service_of_migration_job(job).and_then(|name| self.services.get_mut(name))

@@ -3,7 +3,7 @@
 
 use super::declarations::no_service;
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::services::{
@@ -26,7 +26,7 @@ impl State {
     pub(in crate::logic::state) fn remove_services(&mut self, names: &[String]) {
         // The specs disappear with the services, so first save what their tasks need to stop in
         // order. All managers must agree, so this is off until they all run a release that has it.
-        let mut removal_records = if self.allows(kinds::ORDERED_REMOVAL) {
+        let mut removal_records = if self.allows(levels::ORDERED_REMOVAL) {
             self.removal_records(names)
         } else {
             BTreeMap::new()

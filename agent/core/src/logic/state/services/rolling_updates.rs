@@ -4,7 +4,7 @@
 //! A server error is no answer if the old version has done better. So one old task gets the same
 //! requests as the new tasks. Its answers are the *baseline*, for which a healthy update never waits.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::ids::NodeId,
     network::{public::PublicRoute, route_options::TaskProtocol},
@@ -69,12 +69,11 @@ impl State {
     }
 
     /// Whether the configuration that declares `service` was applied with one of the oldest
-    /// releases. Later releases store their log format version with each configuration, in the
-    /// field `kind`.
+    /// releases. Later releases store their feature level with each configuration.
     fn was_applied_by_oldest_releases(&self, service: &str) -> bool {
         let project = ProjectName::from_full_name(service);
         let configuration = self.script_of(&project).and_then(|script| script.deployed());
-        configuration.is_some_and(|configuration| configuration.kind.is_none())
+        configuration.is_some_and(|configuration| configuration.feature_level.is_none())
     }
 
     /// Returns the ports on which older tasks of the same service take connections. The new `task`
@@ -173,7 +172,7 @@ impl State {
 
     /// Returns the old task that can give the baseline for the service's update.
     fn task_for_baseline<'a>(&'a self, service: &'a ServiceRecord) -> Option<&'a TaskRecord> {
-        if !self.allows(kinds::BASELINES) || service.rollout == Rollout::Done {
+        if !self.allows(levels::BASELINES) || service.rollout == Rollout::Done {
             return None;
         }
         self.tasks_of(&service.name).find(|task| {

@@ -9,7 +9,7 @@
 
 use super::declarations::no_service;
 use crate::logic::{
-    kinds,
+    levels,
     state::{ClockSetBack, State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -56,7 +56,7 @@ impl State {
             }
         }
 
-        let records_time = self.allows(kinds::DEPLOY_RECORDS);
+        let records_time = self.allows(levels::DEPLOY_RECORDS);
         let Some(service) = self.services.get_mut(name) else { return no_service(name) };
         let runs = service.runs.get_or_insert_default();
         runs.next_ms = Some(next_ms);

@@ -4,7 +4,7 @@
 //! record remembers these *served ports*, because the predecessor often stops first. Each is a pair
 //! of the port in the container and the port that is published on the node.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::services::{
     service::ServiceSpec,
     service_record::{Rollout, ServiceRecord},
@@ -21,7 +21,7 @@ impl State {
         let Some(task) = self.tasks.get(&number) else { return };
         // All managers must agree, so nothing is recorded until they all run a release that does
         // so.
-        if !self.allows(kinds::CONDITIONS) || !runs(task) || task.last_report.listening.is_none() {
+        if !self.allows(levels::CONDITIONS) || !runs(task) || task.last_report.listening.is_none() {
             return;
         }
         let Some(service) = self.services.get_mut(&task.service) else { return };

@@ -4,7 +4,7 @@
 //! An update may also wait for a *migration*, a command in the option `update.before` that must
 //! succeed first. A service's field `rollout` is the status of its latest update.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::ids::NodeId,
     projects::project::ProjectName,
@@ -82,7 +82,7 @@ impl State {
             return None;
         }
         // All managers must agree, so this rule is off until they all run a release that has it.
-        if !self.allows(kinds::FAILED_UPDATES) {
+        if !self.allows(levels::FAILED_UPDATES) {
             return None;
         }
 

@@ -3,12 +3,12 @@
 //! The leader sends each node an *order* for each of its tasks, which says what to run or stop. The
 //! node answers with a *report* of the task's status, which is stored as its `last_report`.
 //!
-//! All managers must compute the same state. So `allows(kinds::X)` keeps a newer rule off until the
-//! whole cluster has been upgraded to a release that has it.
+//! All managers must compute the same state. So `allows(levels::X)` keeps a newer rule off until
+//! the whole cluster has been upgraded to a release that has it.
 
 use super::rolling_updates::Drain;
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
@@ -43,8 +43,8 @@ impl State {
             .script_of(&ProjectName::from_full_name(service))
             .and_then(|script| script.deployed())
         {
-            Some(version) => version.kind >= Some(kinds::ONLY_WRITER),
-            None => self.allows(kinds::ONLY_WRITER),
+            Some(version) => version.feature_level >= Some(levels::ONLY_WRITER),
+            None => self.allows(levels::ONLY_WRITER),
         }
     }
 
@@ -203,7 +203,7 @@ impl State {
         let is_new =
             |files: &Image| !old.is_some_and(|old| old.file_images().any(|it| it == *files));
         // The wait shows in the service's condition, from which managers record failed versions.
-        let files = if self.allows(kinds::EARLY_UPLOADS) {
+        let files = if self.allows(levels::EARLY_UPLOADS) {
             new.file_images().filter(is_new).collect()
         } else {
             Vec::new()
@@ -223,10 +223,10 @@ impl State {
     }
 
     /// Whether the old and the new task of a global service must not run together, because both
-    /// would write to a folder of their node. That holds only once the upgrade to kind 14 is
-    /// finished, because until then the node does not fetch the new image in advance.
+    /// would write to a folder of their node. That holds only once the upgrade to feature level 14
+    /// is finished, because until then the node does not fetch the new image in advance.
     pub(crate) fn has_exclusive_folders(&self, spec: &ServiceSpec) -> bool {
-        self.allows(kinds::DEVICES) && spec.exclusive_folders().next().is_some()
+        self.allows(levels::DEVICES) && spec.exclusive_folders().next().is_some()
     }
 
     /// Whether an update of `service` may have to stop its old task on `node` before it starts the
@@ -247,7 +247,7 @@ impl State {
 
         // By default, a Compose service stops its old task first, as it does under Docker.
         let is_compose_default = !spec.update.start_first && spec.is_from_compose();
-        let has_data_on_each_node = self.allows(kinds::DEVICES) && spec.has_data_on_each_node();
+        let has_data_on_each_node = self.allows(levels::DEVICES) && spec.has_data_on_each_node();
         needs_volume_on_node
             || has_data_on_each_node
             || reserves_resources
@@ -301,7 +301,7 @@ impl State {
                 continue;
             }
             // Older releases cannot read the field that says how a task is attached to the network.
-            if !self.all_members_support(kinds::NETWORK) {
+            if !self.all_members_support(levels::NETWORK) {
                 report.attachment = None;
             }
             changed.push(report);
@@ -309,15 +309,12 @@ impl State {
         changed
     }
 
-    /// Whether the commands and fields that were introduced at the feature level `kind` can enter
+    /// Whether the commands and fields that were introduced at the feature level `level` can enter
     /// the log. They cannot until the upgrade is finished, or while a Raft member still runs an
     /// older program.
-    pub(crate) fn all_members_support(&self, kind: u32) -> bool {
-        self.allows(kind)
-            && self
-                .nodes
-                .values()
-                .all(|node| node.member.is_none() || node.newest_known_kind >= kind)
+    pub(crate) fn all_members_support(&self, level: u32) -> bool {
+        self.allows(level)
+            && self.nodes.values().all(|node| node.member.is_none() || node.feature_level >= level)
     }
 
     /// Trims a node's task report to the part that the state stores. Its size is bounded, and
@@ -353,43 +350,42 @@ impl State {
         let has_process = report.pid != 0;
         let node_knows_attachment = report.attachment.is_some() || has_process;
         // Managers with an older release could not store the field.
-        has_address && node_knows_attachment && self.all_members_support(kinds::NETWORK)
+        has_address && node_knows_attachment && self.all_members_support(levels::NETWORK)
     }
 
-    /// Clears the fields of a task's report that some Raft member may be too old to read. Each
-    /// constant in `kinds` identifies the version of the log format that added the field.
+    /// Clears the fields of a task's report that some Raft member may be too old to read.
     fn clear_unsupported_report_fields(&self, report: &mut TaskReport) {
         for files in report.held_files.iter_mut().flatten() {
-            if !self.all_members_support(kinds::SAFE_RESTARTS) {
+            if !self.all_members_support(levels::SAFE_RESTARTS) {
                 files.restart_limit = None;
             }
         }
-        if report.lacks_data() && !self.all_members_support(kinds::MISSING_DATA) {
+        if report.lacks_data() && !self.all_members_support(levels::MISSING_DATA) {
             report.note = Some(TaskNote::NotStarted);
         }
         let has_new_fields = report.baseline.is_some() || report.has_server_error();
-        if has_new_fields && !self.all_members_support(kinds::BASELINES) {
+        if has_new_fields && !self.all_members_support(levels::BASELINES) {
             report.baseline = None;
             if report.has_server_error() {
                 report.note = Some(TaskNote::NotHealthyYet);
             }
         }
-        if report.has_answered.is_some() && !self.all_members_support(kinds::FIRST_RESPONSES) {
+        if report.has_answered.is_some() && !self.all_members_support(levels::FIRST_RESPONSES) {
             report.has_answered = None;
         }
-        if !self.all_members_support(kinds::CODES) {
+        if !self.all_members_support(levels::CODES) {
             report.note = None;
         }
-        if report.written_file.is_some() && !self.all_members_support(kinds::SHARED_FILES) {
+        if report.written_file.is_some() && !self.all_members_support(levels::SHARED_FILES) {
             report.written_file = None;
         }
-        if report.first_start.is_some() && !self.all_members_support(kinds::FIRST_STARTS) {
+        if report.first_start.is_some() && !self.all_members_support(levels::FIRST_STARTS) {
             report.first_start = None;
         }
-        if report.imports.is_some() && !self.all_members_support(kinds::FIRST_IMPORTS) {
+        if report.imports.is_some() && !self.all_members_support(levels::FIRST_IMPORTS) {
             report.imports = None;
         }
-        if report.is_long_running.is_some() && !self.all_members_support(kinds::AUTO_RESTART) {
+        if report.is_long_running.is_some() && !self.all_members_support(levels::AUTO_RESTART) {
             report.is_long_running = None;
         }
     }
@@ -546,7 +542,7 @@ impl State {
 
         // Remember where the service's bind mounts were used, so that its next task finds the
         // files.
-        if self.allows(kinds::HOST_PATHS) {
+        if self.allows(levels::HOST_PATHS) {
             let has_host_paths =
                 self.spec_of(task).is_some_and(|spec| spec.host_paths().next().is_some());
             if let Some(service) = self.services.get_mut(&service) {
@@ -573,7 +569,7 @@ impl State {
         reports: Vec<TaskReport>,
     ) -> CommandOutcome {
         // Older releases do not store the start times of processes.
-        let records_start_time = self.all_members_support(kinds::COMPOSE_RULES);
+        let records_start_time = self.all_members_support(levels::COMPOSE_RULES);
         for report in reports.into_iter().take(TASKS_PER_NODE_MAX) {
             let report = self.trim_task_report(report);
             if let Some(change) = self.store_task_report(node, report, records_start_time) {

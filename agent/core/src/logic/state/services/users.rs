@@ -5,7 +5,7 @@
 //! they are moved to another machine. A removed service keeps its number for a while, so that the
 //! service still owns its files if it is declared again.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::services::service::{USER_NUMBERS, service_of_one_off};
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
@@ -20,7 +20,8 @@ pub struct ServiceUsers {
 }
 
 impl State {
-    /// The number of the user that tasks of this service run as; `None` until kind 7 is allowed.
+    /// The number of the user that tasks of this service run as; `None` until feature level 7 is
+    /// allowed.
     pub fn user_of(&self, service: &str) -> Option<u32> {
         self.users.as_ref()?.numbers.get(service_of_one_off(service).unwrap_or(service)).copied()
     }
@@ -30,7 +31,7 @@ impl State {
     pub(in crate::logic::state) fn assign_user_ids(&mut self) {
         // All managers must agree, so no ids are assigned until they all run a release that does
         // so.
-        if !self.allows(kinds::SERVICE_USERS) {
+        if !self.allows(levels::SERVICE_USERS) {
             return;
         }
         let users_max = self.capacity().service_users;

@@ -1,6 +1,6 @@
 //! Decides what may run on a volunteer's node, whose owner can read everything on it.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{cluster::node::NodeRecord, services::service::ServiceSpec};
 
 impl State {
@@ -14,7 +14,7 @@ impl State {
                 .any(|volume| volume.node == node.id)
         };
         let needs_protection = || {
-            self.allows(kinds::VOLUNTEERS)
+            self.allows(levels::VOLUNTEERS)
                 && spec.on_volunteers != Some(true)
                 && spec.has_secrets_or_data()
         };

@@ -13,7 +13,7 @@
 // project, in this order and then by name.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -53,7 +53,7 @@ impl State {
         let mut projects =
             Vec::from_iter(self.users_of_volume(volume).map(ProjectName::from_full_name));
         projects.dedup();
-        if self.allows(kinds::FOLDER_OWNERS) {
+        if self.allows(levels::FOLDER_OWNERS) {
             projects.sort_by_cached_key(|project| self.folder_owner_key(project, volume));
         }
         projects.into_iter().next().unwrap_or_else(|| ProjectName::from_full_name(volume))
@@ -93,7 +93,7 @@ impl State {
 
         // The default is a week. For a bucket it is about two months, because downloads may cost
         // money. That longer default applies once the whole cluster runs the release `PLACES`.
-        if repository.is_in_bucket() && self.allows(kinds::PLACES) {
+        if repository.is_in_bucket() && self.allows(levels::PLACES) {
             BUCKET_READ_WITHIN_MS
         } else {
             COPIES_READ_WITHIN_MS

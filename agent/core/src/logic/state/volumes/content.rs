@@ -9,7 +9,7 @@
 //! record has ended, and when a user has accepted that the folder's data is missing.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -57,7 +57,7 @@ impl State {
         // Until the upgrade that introduced the mark is finished, infer it from backups and tasks.
         let is_filled = |(name, volume): &(&str, &VolumeRecord)| {
             volume.is_filled.unwrap_or_else(|| {
-                !self.allows(kinds::FILLED_VOLUMES) && self.was_used(name, volume)
+                !self.allows(levels::FILLED_VOLUMES) && self.was_used(name, volume)
             })
         };
         volumes.filter(is_filled).map(|(_, volume)| volume.number).collect()
@@ -125,7 +125,7 @@ impl State {
         spec: &ServiceSpec,
     ) -> Option<BTreeMap<String, FolderOrder>> {
         let has_data = spec.stateful_mounts().chain(spec.data_folders()).next().is_some();
-        if !has_data || !self.allows(kinds::MISSING_DATA) {
+        if !has_data || !self.allows(levels::MISSING_DATA) {
             return None;
         }
         let all = self.folder_uses().into_iter().flat_map(|uses| &uses.by_path);
@@ -151,7 +151,7 @@ impl State {
     /// - that of a folder which is listed as a volume, after its services were removed. It outlasts
     ///   `disco down` like any volume.
     pub(in crate::logic::state) fn update_folder_uses(&mut self) {
-        if !self.allows(kinds::MISSING_DATA) {
+        if !self.allows(levels::MISSING_DATA) {
             return;
         }
         let mut mounted: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
@@ -223,13 +223,13 @@ impl State {
 
     /// The value of `is_filled` for a volume that gets its name only after its data has arrived.
     pub(super) fn filled_flag_if_supported(&self) -> Option<bool> {
-        self.allows(kinds::FILLED_VOLUMES).then_some(true)
+        self.allows(levels::FILLED_VOLUMES).then_some(true)
     }
 
     /// Records that the volumes of this task have content, if its program has run.
     pub(in crate::logic::state) fn mark_task_volumes_filled(&mut self, task: TaskNumber) {
         // All managers must compute the same state, so wait until the cluster is upgraded.
-        if !self.allows(kinds::FILLED_VOLUMES) {
+        if !self.allows(levels::FILLED_VOLUMES) {
             return;
         }
         let Some(task) = self.tasks.get(&task) else { return };

@@ -1,10 +1,11 @@
 //! Decides which backup repositories belong to a volume, and how long they stay. A volume has one
 //! repository for each backup location. `is_obsolete` marks a repository for deletion.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
@@ -34,7 +35,7 @@ impl State {
     /// during the retention period (`keep`), which counts from `changed_ms`.
     pub fn orphaned_repositories(&self) -> impl Iterator<Item = (u64, &Repository)> {
         let with_backups = self.repositories().filter(|(_, repository)| {
-            self.allows(kinds::HISTORY) && !repository.is_obsolete && repository.newest.is_some()
+            self.allows(levels::HISTORY) && !repository.is_obsolete && repository.newest.is_some()
         });
         with_backups.filter(|(_, repository)| self.volume(repository.volume_name()).is_none())
     }
@@ -53,7 +54,7 @@ impl State {
         restored_ms: Option<u64>,
     ) {
         // Wait until the cluster is upgraded to a release in which backups follow a volume's name.
-        if !self.allows(kinds::HISTORY) {
+        if !self.allows(levels::HISTORY) {
             return;
         }
         let Some(volume) = self.volume(name).cloned() else {
@@ -91,7 +92,7 @@ impl State {
     /// Starts the retention period for the backups of a volume that a user has removed.
     /// Pending backups are cancelled, and repositories without a backup are deleted.
     pub(super) fn orphan_backups(&mut self, volume: u64) {
-        if !self.allows(kinds::HISTORY) {
+        if !self.allows(levels::HISTORY) {
             return;
         }
         let now = self.stamp_ms;
@@ -110,7 +111,7 @@ impl State {
     }
 
     /// Attaches all backups to their volumes' names, after an upgrade or a cluster restore. Before
-    /// [`kinds::HISTORY`], backups stayed with the data from which they were made.
+    /// [`levels::HISTORY`], backups stayed with the data from which they were made.
     pub(in crate::logic::state) fn begin_history(&mut self) {
         let names: Vec<String> = self.volumes().map(|(name, _)| name.to_owned()).collect();
         names.iter().for_each(|name| self.attach_backups_to_volume(name, None));
@@ -203,7 +204,7 @@ impl State {
     }
 
     fn shrinkage_mut(&mut self, volume: u64) -> Option<&mut Shrinkage> {
-        if !self.allows(kinds::ACCEPTED_SIZES) {
+        if !self.allows(levels::ACCEPTED_SIZES) {
             return None;
         }
         let record = self.volumes.as_mut()?.by_name.values_mut().find(|it| it.number == volume)?;
@@ -312,7 +313,7 @@ impl State {
         // The cluster prunes its own repositories backup by backup instead (`expire_backups`). It
         // never changes those that it has inherited from the cluster from which it was restored.
         let is_inherited = repository.origin.is_some();
-        if self.allows(kinds::PRUNING) && !is_inherited {
+        if self.allows(levels::PRUNING) && !is_inherited {
             return false;
         }
         let newest_backup_ms = repository.at_ms().unwrap_or_default();
@@ -383,7 +384,7 @@ impl State {
 
     /// Records the loss of the backups on a removed node, before its repositories are forgotten.
     pub(super) fn end_backups_on(&mut self, node: NodeId) {
-        if !self.allows(kinds::HISTORY) {
+        if !self.allows(levels::HISTORY) {
             return;
         }
         let on_node = self.repositories().filter(|(_, repository)| {
@@ -442,7 +443,7 @@ impl State {
 
         // The newest verified backup of each volume whose list will be shortened. Releases before
         // `PRUNING` lack this rule.
-        if self.allows(kinds::PRUNING) {
+        if self.allows(levels::PRUNING) {
             let too_long =
                 self.repositories().filter(|(_, it)| it.older_backups.len() > listed_max);
             times

@@ -4,7 +4,8 @@
 //! its name only when it is complete, so a damaged backup never replaces a volume. Volumes and
 //! repositories are identified by numbers; the volume number 0 means none.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
 // The manual has the rules for users: docs/reference/backups.md#going-back.
 //
@@ -14,7 +15,7 @@
 
 use super::copies::BackupCause;
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
@@ -109,7 +110,7 @@ impl State {
         }
 
         let now = self.stamp_ms;
-        let has_history = self.allows(kinds::HISTORY);
+        let has_history = self.allows(levels::HISTORY);
         let restored_ms = if has_history { at_ms.or(source.at_ms()) } else { None };
         // Remember the first repository only if the restore may fall back to another backup.
         let may_fall_back = has_history && at_ms.is_none();
@@ -139,7 +140,7 @@ impl State {
     /// Whether this is a folder of a node that has left the cluster. Only such a bind mount is
     /// filled from a backup.
     pub(super) fn is_lost_bind_mount(&self, name: &str) -> bool {
-        self.allows(kinds::PLACES)
+        self.allows(levels::PLACES)
             && name.starts_with('/')
             && self.volume(name).is_some_and(|volume| !self.nodes.contains_key(&volume.node))
     }

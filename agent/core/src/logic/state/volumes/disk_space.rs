@@ -5,7 +5,7 @@
 //! uploaded files.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, projects::returns::last_working_version},
 };
 use disco_model::{
@@ -34,7 +34,7 @@ impl State {
         };
 
         let deleted = match step {
-            DiskCleanupStep::Freed(bytes) if self.allows(kinds::DISK_CLEANER) => {
+            DiskCleanupStep::Freed(bytes) if self.allows(levels::DISK_CLEANER) => {
                 format!("{} of unused images and layers, or of build caches", size(bytes))
             }
             DiskCleanupStep::Freed(bytes) => format!("{} of unused images and layers", size(bytes)),

@@ -2,9 +2,10 @@
 //! back. The `disco` command records each such move as JSON in the project's key-value store. From
 //! that record, the cluster learns which side has the newest data, and whether a move is finished.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::ids::NodeId,
     problem::Problem,
@@ -115,7 +116,7 @@ impl State {
     /// names, both the current ones and those at the time of the move.
     pub fn moved_stacks(&self, node: NodeId) -> Vec<MovedStack> {
         let mut stacks = Vec::new();
-        if !self.allows(kinds::MOVE_PHASES) {
+        if !self.allows(levels::MOVE_PHASES) {
             return stacks;
         }
         for (project, moved) in self.docker_moves() {
@@ -151,7 +152,7 @@ impl State {
     pub(crate) fn volumes_outdated_by_docker(&self) -> BTreeSet<String> {
         let mut frozen = BTreeSet::new();
         for (project, moved) in self.docker_moves() {
-            if self.allows(kinds::MOVE_PHASES) && !moved.phase.is_at_disco() {
+            if self.allows(levels::MOVE_PHASES) && !moved.phase.is_at_disco() {
                 frozen.extend(moved.volumes.iter().map(|copied| project.full_name(&copied.name)));
             }
         }

@@ -4,9 +4,10 @@
 //! Each volume has a list of writers, oldest first. A writer is a service and the fingerprint of an
 //! image that it has run on the volume. An image is newer than another if its first run came later.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::per_node,
     projects::rollback::VolumeWriter,
@@ -36,7 +37,7 @@ impl State {
         // A program that exits at once may never be reported with a process ID.
         let has_run = |report: &TaskReport| report.pid != 0 || report.exit.is_some();
         let is_first_run = has_run(&task.last_report) && !has_run(previous_report);
-        if !is_first_run || !self.allows(kinds::FAILED_UPDATES) {
+        if !is_first_run || !self.allows(levels::FAILED_UPDATES) {
             return;
         }
         let Some(spec) = self.spec_on_node_of(task) else { return };
@@ -73,7 +74,7 @@ impl State {
     /// completed update. The new image works on the data, so only it and the image that a rollback
     /// would restore still matter. The entries of other services stay.
     pub(in crate::logic::state) fn forget_other_writers(&mut self, name: &str) {
-        if !self.allows(kinds::FAILED_UPDATES) {
+        if !self.allows(levels::FAILED_UPDATES) {
             return;
         }
         let Some(service) = self.services.get(name) else {
@@ -116,7 +117,7 @@ impl State {
             .services
             .get(name)
             .is_some_and(|service| service.spec().update.written_rollback == Some(true));
-        if !self.allows(kinds::FAILED_UPDATES) || user_allows_rollback {
+        if !self.allows(levels::FAILED_UPDATES) || user_allows_rollback {
             return Vec::new();
         }
 

@@ -3,7 +3,7 @@
 //! `disco apply` uploads such a path as an archive. If a service may write to the path, the node
 //! unpacks the archive into a volume. A `Declaration` lists the services that a deploy asks for.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::{ids::NodeId, per_node, shell},
     projects::{
@@ -138,7 +138,7 @@ impl State {
     /// Whether applying without the folder of the mount `files` cancels its last upload. That is so
     /// while a node holds back changes of that upload, which would overwrite the service's files.
     fn can_cancel_upload(&self, project: &ProjectName, files: &LocalFiles) -> bool {
-        self.allows(kinds::WITHDRAWN_UPLOADS)
+        self.allows(levels::WITHDRAWN_UPLOADS)
             && self.has_unapplied_upload(project, files.declared_path())
     }
 
@@ -163,14 +163,15 @@ impl State {
         set: &ModuleSet,
         declaration: &mut Declaration,
     ) {
-        if !self.allows(kinds::SAFE_RESTARTS) {
+        if !self.allows(levels::SAFE_RESTARTS) {
             return;
         }
 
         // A dry run has the version 0, and the stored record of the script says nothing about it.
         let script = if set.version == 0 { None } else { self.script_of(project) };
         let origin = VersionOrigin {
-            is_restart: set.scope().keeps_containers && set.kind >= Some(kinds::SAFE_RESTARTS),
+            is_restart: set.scope().keeps_containers
+                && set.feature_level >= Some(levels::SAFE_RESTARTS),
             is_already_applied: script.is_some_and(|script| script.applied == set.version),
             is_rollback: script.is_some_and(|script| script.is_rollback.is_some()),
             is_after_failure: script.is_some_and(|script| script.failed.is_some()),
@@ -195,7 +196,7 @@ impl State {
     /// changes in place, because no task needs to be replaced.
     pub(in crate::logic::state) fn unmark_delivered_uploads(&mut self, name: &str) {
         let Some(version) = self.services.get(name).map(|service| service.version) else { return };
-        if !self.allows(kinds::SAFE_RESTARTS)
+        if !self.allows(levels::SAFE_RESTARTS)
             || !self.tasks_of(name).any(|task| task.version == version && task.has_run())
         {
             return;
@@ -213,12 +214,12 @@ impl State {
         }
     }
 
-    /// Whether the project follows the rules that came with kind 8: volumes for an image's
+    /// Whether the project follows the rules that came with feature level 8: volumes for an image's
     /// `VOLUME`s and for writable uploaded files, and common nodes for services that share folders.
     /// A version from an earlier release keeps the old rules, so that an upgrade changes no
     /// service.
     pub(crate) fn uses_implicit_volumes(&self, project: &ProjectName, is_plan: bool) -> bool {
-        (is_plan && self.allows(kinds::LOCAL_VOLUMES))
+        (is_plan && self.allows(levels::LOCAL_VOLUMES))
             || self.script_of(project).is_some_and(|script| script.local_volumes.is_some())
     }
 
@@ -504,7 +505,7 @@ impl State {
         // Each node has its own copy of a file without a volume, so only some replicas may lack an
         // edit.
         let mut held_files = report.held_files.clone();
-        if held_files.is_none() && self.allows(kinds::SHARED_FILES) {
+        if held_files.is_none() && self.allows(levels::SHARED_FILES) {
             let replicas = self.tasks_of(name).filter(|it| it.should_run && it.version == version);
             held_files = replicas
                 .filter(|task| task.number != report.number)

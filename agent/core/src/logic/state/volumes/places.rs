@@ -5,12 +5,12 @@
 //! first project is the one that created the cluster. Its backup location is the default for the
 //! others.
 //!
-//! `state.allows(kinds::PLACES)` is true once the whole cluster is upgraded to a release that has
+//! `state.allows(levels::PLACES)` is true once the whole cluster is upgraded to a release that has
 //! this default. Until then the older rules apply, because all managers must compute the same
 //! state.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -81,7 +81,7 @@ impl State {
             // only by an apply, at the latest by the next one of the first project.
             Some(script) if is_deployed(script) => script.uses_default_storage.is_some(),
             // A new project inherits from the start.
-            _ => self.allows(kinds::PLACES),
+            _ => self.allows(levels::PLACES),
         }
     }
 
@@ -131,7 +131,7 @@ impl State {
                 .and_then(BackupOptions::external_storage)
                 .or_else(|| self.inherited_backup_location(project, options, first_options));
             let current_location = || self.backup_location_with_options(project, options);
-            if self.allows(kinds::PLACES) && new_location != current_location() {
+            if self.allows(levels::PLACES) && new_location != current_location() {
                 projects.push(project.to_string());
                 location = new_location;
             }
@@ -150,7 +150,7 @@ impl State {
         set: &ModuleSet,
         has_plan: bool,
     ) {
-        if !self.allows(kinds::PLACES) {
+        if !self.allows(levels::PLACES) {
             return;
         }
         if project.is_first() && has_plan {
@@ -185,8 +185,11 @@ impl State {
         // A stored version follows the rules of the release that stored it. A dry run, which has
         // the version 0, follows the current rules.
         let is_dry_run = set.version == 0;
-        let has_new_rules =
-            if is_dry_run { self.allows(kinds::PLACES) } else { set.kind >= Some(kinds::PLACES) };
+        let has_new_rules = if is_dry_run {
+            self.allows(levels::PLACES)
+        } else {
+            set.feature_level >= Some(levels::PLACES)
+        };
 
         // After a migration from Docker, some host paths are treated as volumes. They get nightly
         // backups by default.
@@ -198,7 +201,8 @@ impl State {
         if has_new_rules {
             self.keep_backup_options_of_untouched_services(project, declaration);
         }
-        if project.is_first() && set.kind < Some(kinds::DELETED_OPTIONS) || !has_new_rules {
+        if project.is_first() && set.feature_level < Some(levels::DELETED_OPTIONS) || !has_new_rules
+        {
             drop_explicit_node_destination(declaration);
         }
     }
@@ -234,7 +238,7 @@ impl State {
             else {
                 continue;
             };
-            let gets_cluster_backup = if self.allows(kinds::PLACES) {
+            let gets_cluster_backup = if self.allows(levels::PLACES) {
                 project.is_first() || self.script_of(project).is_some_and(is_place_of_admin)
             } else {
                 project.is_first() && matches!(location, BackupDestination::Bucket(_))

@@ -5,13 +5,14 @@
 //! to terminate its machine. So no script or older leader can lose data by mistake: a user must
 //! first remove or move the volumes.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
 use super::{
     content::FolderUses, copies::table::VolumeTable, first_starts::imports::import_of_copy,
 };
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
@@ -63,16 +64,16 @@ pub struct Volumes {
     #[n(6)]
     #[cbor(default)]
     pub disks: BTreeMap<u64, DiskRecord>,
-    /// The nodes' folders that services mount, by their paths (kind 14).
+    /// The nodes' folders that services mount, by their paths (feature level 14).
     #[n(10)]
     pub folders: Option<FolderUses>,
     /// The volumes whose files have yet to be copied into another volume.
     #[n(20)]
     pub merges: Option<Vec<VolumeMerge>>,
-    /// By the numbers of the volumes for which they stand by (kind 8).
+    /// By the numbers of the volumes for which they stand by (feature level 8).
     #[n(21)]
     pub standbys: Option<BTreeMap<u64, StandbyVolume>>,
-    /// By the volumes' numbers (kind 9).
+    /// By the volumes' numbers (feature level 9).
     #[n(22)]
     pub mirrors: Option<BTreeMap<u64, MirrorRecord>>,
 }
@@ -198,7 +199,7 @@ impl State {
         let full_list = volumes.join(", ");
         let mut list = bounded(&full_list, EVENT_TEXT_BYTES_MAX);
         if list != full_list
-            && self.allows(kinds::CODES)
+            && self.allows(levels::CODES)
             && let Some((complete_entries, _)) = list.rsplit_once("), ")
         {
             list = format!("{complete_entries}), and more");
@@ -298,7 +299,7 @@ impl State {
         // Draining is the usual remedy. For a node without volumes, there may be more specific
         // advice, which older releases did not give.
         let has_volumes = self.volumes_on(node).next().is_some();
-        let wants_specific_advice = !has_volumes && self.allows(kinds::TIES);
+        let wants_specific_advice = !has_volumes && self.allows(levels::TIES);
         let advice = if wants_specific_advice
             && let Some(old) = self.replaced_volumes_kept_on(node).next()
         {

@@ -2,12 +2,13 @@
 //! `keep`), and the oldest ones on a disk that is running out of space. The cluster lists the
 //! backups of each restic repository, and identifies them by their time, `at_ms`.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
 // The manual has the rules for users: docs/reference/backups.md#how-long-backups-stay.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -61,7 +62,7 @@ impl State {
         // this rule.
         let has_read_new_packs = newest.details.unwrap_or_default().has_verified_packs;
         let has_failed_read = repository.unverified_ms.is_some();
-        let is_cluster_upgraded = self.allows(kinds::PLACES);
+        let is_cluster_upgraded = self.allows(levels::PLACES);
         if is_cluster_upgraded && has_read_new_packs && !has_failed_read {
             return Some(newest.at_ms);
         }
@@ -333,7 +334,7 @@ impl State {
     pub(super) fn unlist_for_room(&mut self, number: u64, deletable: &[BackupRef]) {
         self.unlist(number, deletable);
         let now_ms = self.stamp_ms;
-        if self.allows(kinds::DISK_CLEANER)
+        if self.allows(levels::DISK_CLEANER)
             && let Some(repository) = self.repository_mut(number)
         {
             repository.deleted_for_space_ms = Some(now_ms);

@@ -19,7 +19,7 @@
 
 use super::retention::ask_for_pruning;
 use crate::logic::{
-    kinds,
+    levels,
     state::{HOUR_MS, State},
 };
 use disco_model::{
@@ -45,7 +45,7 @@ impl State {
     pub(super) fn new_round(&self, volume: &str) -> Option<u64> {
         let is_frequent =
             self.volume_backup_options(volume).every_ms.is_some_and(|ms| ms < HOUR_MS);
-        (self.allows(kinds::THINNING) && is_frequent).then_some(self.stamp_ms)
+        (self.allows(levels::THINNING) && is_frequent).then_some(self.stamp_ms)
     }
 
     /// Whether the volume's next backup may belong to a round of its schedule, which allows

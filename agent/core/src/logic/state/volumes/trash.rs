@@ -2,14 +2,15 @@
 //! node for a week, so that the user can restore it. `is_expired` marks an entry for deletion.
 //! The trash also holds new volumes while their data arrives, so services never see partial data.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
 use super::{
     copies::BackupCause, first_starts::imports::import_of_copy, image_history::writers_until,
     names::invalid_name,
 };
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
@@ -75,7 +76,7 @@ impl State {
                 self.volume_import(name, node, import, replace)
             }
             VolumeChange::Delete { number, early }
-                if self.allows(kinds::HISTORY) && self.repository(number).is_some() =>
+                if self.allows(levels::HISTORY) && self.repository(number).is_some() =>
             {
                 self.delete_repository(number, early)
             }
@@ -285,7 +286,7 @@ impl State {
         };
         // An automatic restore adds an event of its own, which says what was lost.
         let is_automatic = restore_source.is_some_and(|source| !source.together.is_empty());
-        if !self.allows(kinds::TRASH_EVENTS) {
+        if !self.allows(levels::TRASH_EVENTS) {
             self.event(if is_new_data { "volume.created" } else { "volume.restored" }, &name, "");
         } else if !is_automatic {
             let replaced = replaced_number.and_then(|number| self.trash_text(number));
@@ -298,7 +299,8 @@ impl State {
     /// Says for an event under which name the trash has the volume `number`, if it has it.
     pub(super) fn trash_text(&self, number: u64) -> Option<String> {
         let name = &self.trashed_volume(number).ok()?.name;
-        self.allows(kinds::TRASH_EVENTS).then(|| format!("data is in the trash as {name}.{number}"))
+        self.allows(levels::TRASH_EVENTS)
+            .then(|| format!("data is in the trash as {name}.{number}"))
     }
 
     /// Checks that the trashed `volume` with this `number` can be put to use. `import` is the ID of
@@ -444,12 +446,12 @@ impl State {
             return true;
         }
         // Any other path, like `/srv/data`, is reserved for the backups of that bind mount.
-        let is_reserved = name.starts_with('/') && self.allows(kinds::HISTORY);
+        let is_reserved = name.starts_with('/') && self.allows(levels::HISTORY);
         // A per-node volume may be restored after its node has gone.
         let is_known = self.volume(name).is_some()
             || self.repositories().any(|(_, repository)| repository.volume_name() == name)
             || self.nodes.values().any(|node| per_node::belongs_to(name, &node.name));
-        let is_per_node = self.allows(kinds::DEVICES) && is_known;
+        let is_per_node = self.allows(levels::DEVICES) && is_known;
         let plain = if is_per_node { per_node::declared_name(name) } else { name };
         is_name(&project.short_name(plain)) && !is_reserved
     }
@@ -500,14 +502,14 @@ impl State {
         {
             volumes.disks.remove(&number);
             // Before the release `HISTORY`, a volume's backups were deleted together with its data.
-            if !self.allows(kinds::HISTORY) {
+            if !self.allows(levels::HISTORY) {
                 self.delete_repositories_of(number);
             }
             // With `import`, this was only the target of an unfinished transfer, so there is
             // nothing to report.
             if volume.import.is_none() {
                 // Another volume may be in use under this name, so say which data is gone.
-                let text = if self.allows(kinds::TRASH_EVENTS) {
+                let text = if self.allows(levels::TRASH_EVENTS) {
                     format!("only {}.{number}, which was in the trash", volume.name)
                 } else {
                     String::new()
@@ -539,7 +541,7 @@ impl State {
         if !gone.is_empty() {
             let names: Vec<&str> = gone.iter().map(|(_, volume)| volume.name.as_str()).collect();
             let names = bounded(&names.join(", "), EVENT_TEXT_BYTES_MAX);
-            let text = if self.allows(kinds::TRASH_EVENTS) {
+            let text = if self.allows(levels::TRASH_EVENTS) {
                 "only what was in the trash of a node that was removed"
             } else {
                 "its node was removed"

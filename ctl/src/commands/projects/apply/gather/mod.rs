@@ -28,7 +28,7 @@ use crate::{
         text::plain,
     },
 };
-use disco_core::logic::kinds;
+use disco_core::logic::levels;
 use disco_model::projects::project::ProjectName;
 use proto::v1::{self, project_write::Change};
 use std::collections::BTreeSet;
@@ -72,7 +72,7 @@ impl Planner {
         feature_level::check(&before)?;
 
         // A cluster of an earlier release would stop a service for a named secret that is unset.
-        if !draft.scope.secret_keys.is_empty() && before.kinds_allowed < kinds::SECRET_NAMES {
+        if !draft.scope.secret_keys.is_empty() && before.feature_level < levels::SECRET_NAMES {
             return Err(Failure::negative("this cluster is too old for the `name` of a secret")
                 .coded(ErrorCode::own("too_old"))
                 .hint("run `disco upgrade` and `disco upgrade --finish`, or remove `name`"));
@@ -316,7 +316,7 @@ impl Planner {
     /// Returns a warning if the Compose files use options that the cluster would ignore, because it
     /// has not been fully upgraded to a release that supports them.
     fn unsupported_options_warning(&self) -> Option<String> {
-        let cluster_feature_level = self.before.kinds_allowed;
+        let cluster_feature_level = self.before.feature_level;
         let ignored = self.draft.ignored_options(cluster_feature_level);
         if ignored.is_empty() {
             return None;

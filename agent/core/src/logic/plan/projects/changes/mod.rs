@@ -545,15 +545,15 @@ fn summary_line(changes: impl Iterator<Item = String>, notes: Vec<String>) -> St
 }
 
 /// Returns whether the release that stored `files` knew `written_rollback`. Only the oldest
-/// releases did not, and they stored no format version (`kind`) either.
+/// releases did not, and they stored no feature level either.
 fn records_explicit_rollback(files: &ModuleSet) -> bool {
-    files.kind.is_some()
+    files.feature_level.is_some()
 }
 
 /// Returns whether the release that stored `files` knew `written_start_first`, which came with the
-/// format version (`kind`) `MEASURED_MEMORY`.
+/// feature level `MEASURED_MEMORY`.
 fn records_explicit_start_first(files: &ModuleSet) -> bool {
-    files.kind >= Some(crate::logic::kinds::MEASURED_MEMORY)
+    files.feature_level >= Some(crate::logic::levels::MEASURED_MEMORY)
 }
 
 /// Returns a note that says where the earlier data is, if one of `new_volumes` has existed before:

@@ -180,7 +180,8 @@ fn hide_texts_that_become_secrets(
 }
 
 /// Removes values from the `differences` that may be a Compose file's variables, because plans end
-/// up in CI logs. Releases before kind 14 stored those as plain text in hooks, checks and headers.
+/// up in CI logs. Releases before feature level 14 stored those as plain text in hooks, checks and
+/// headers.
 ///
 /// A hook is named by its program alone. Any other option is shown without values if only one of
 /// the two specs has a secret in it.

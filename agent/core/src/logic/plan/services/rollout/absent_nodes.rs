@@ -3,7 +3,7 @@
 
 use super::{ANY_NODE, ServicePlan, devices, late_command};
 use crate::logic::{
-    kinds,
+    levels,
     plan::{
         PlanInput,
         services::{
@@ -164,7 +164,7 @@ impl<'a> ServicePlan<'a> {
 
         let updated = state.updated_nodes(service);
         nodes.retain(|node| !updated.contains(node) && service.late_node(*node).is_none());
-        if !nodes.is_empty() && state.allows(kinds::LATE_UPDATES) {
+        if !nodes.is_empty() && state.allows(levels::LATE_UPDATES) {
             self.commands.push(late_command(service, LateStep::Postpone(nodes)));
         }
         updated.is_empty()
@@ -178,7 +178,7 @@ impl<'a> ServicePlan<'a> {
         if clock.is_some_and(|clock| clock.owner == WaitOwner::AbsentNode)
             && !service.is_suspended()
             && service_of_one_off(&service.name).is_none()
-            && state.allows(kinds::LATE_UPDATES)
+            && state.allows(levels::LATE_UPDATES)
         {
             self.commands.push(late_command(service, LateStep::Suspend));
         }

@@ -3,7 +3,7 @@
 
 use super::ServicePlan;
 use crate::logic::{
-    kinds,
+    levels,
     plan::{PlanInput, services::placement::FreeCapacity},
 };
 use disco_model::{
@@ -86,10 +86,10 @@ impl<'a> ServicePlan<'a> {
         let script = self.input.state.script_of(&ProjectName::from_full_name(&self.service.name));
         let is_from_earlier_release = match script.and_then(|script| script.deployed()) {
             Some(deployment) => {
-                // Each release has a higher format number. The oldest deployments have none.
-                let format_number = deployment.kind.unwrap_or(0);
-                let first_format_with_choice = kinds::MEASURED_MEMORY;
-                format_number < first_format_with_choice
+                // The oldest deployments have no feature level.
+                let level = deployment.feature_level.unwrap_or(0);
+                let first_level_with_choice = levels::MEASURED_MEMORY;
+                level < first_level_with_choice
             }
             None => false,
         };
@@ -102,7 +102,7 @@ impl<'a> ServicePlan<'a> {
         let state = self.input.state;
 
         // The switch is off until the whole cluster has been upgraded to a release that has it.
-        if !state.allows(kinds::MEASURED_MEMORY) {
+        if !state.allows(levels::MEASURED_MEMORY) {
             return false;
         }
 

@@ -3,7 +3,7 @@
 
 use super::ServicePlan;
 use crate::logic::{
-    kinds,
+    levels,
     plan::{
         PlanInput,
         services::{
@@ -147,7 +147,7 @@ impl<'a> ServicePlan<'a> {
 
         // Recording the failure normally triggers the rollback. Until the whole cluster has been
         // upgraded to a release that does so, a separate command is needed.
-        let rolls_back_by_itself = self.input.state.allows(kinds::FAILED_UPDATES);
+        let rolls_back_by_itself = self.input.state.allows(levels::FAILED_UPDATES);
 
         // An update can leave the spec as it was at the last successful rollout, for example if it
         // only resizes a volume. That spec is known to work, so a rollback would not help.

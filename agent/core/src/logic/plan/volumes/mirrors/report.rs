@@ -7,7 +7,7 @@
 
 use super::{MirroredVolume, Steps, due_comparison, may_take_over, nodes, takes_over_in_ms};
 use crate::logic::{
-    kinds,
+    levels,
     plan::{PlanInput, volumes::on_loss::manager_needed_for_quorum},
     state::{State, rough_duration},
 };
@@ -706,7 +706,7 @@ fn risk_of_change(state: &State, number: u64, bytes: Option<u64>) -> Option<&'st
     let is_unchanged = record.map(|record| record.bytes) == bytes;
     if is_unchanged {
         None
-    } else if !state.allows(kinds::COMPARED_MIRRORS) {
+    } else if !state.allows(levels::COMPARED_MIRRORS) {
         // Files are compared only once the whole cluster has been upgraded.
         Some("changes its mirror without this release's checks: first run `disco upgrade --finish`")
     } else if state.mirror_differs(number) {

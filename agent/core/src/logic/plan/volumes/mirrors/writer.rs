@@ -5,7 +5,7 @@
 //! record in the Raft log says that the mirror is out of sync, so that it can no longer take over.
 
 use super::MirroredVolume;
-use crate::logic::{kinds, plan::PlanInput};
+use crate::logic::{levels, plan::PlanInput};
 use disco_model::volumes::mirror::{
     MirrorChange, MirrorDisk, MirrorLink, MirrorRecord, MirrorStage, MirrorStatus, MirrorStep,
 };
@@ -140,7 +140,7 @@ fn next_for_writer_with_good_data(
     let is_about_to_start = record.stage == MirrorStage::Starting && lacks_drbd_metadata;
     if is_about_to_start && writer.is_loaded == Some(false) {
         let failure = input.observed.mirrors.failure(pair.number, pair.volume.node, input.now.mono);
-        let should_postpone = failure.is_some() && input.state.allows(kinds::POSTPONED_MIRRORS);
+        let should_postpone = failure.is_some() && input.state.allows(levels::POSTPONED_MIRRORS);
         return Some(if should_postpone {
             Next::Change(MirrorChange::Postpone)
         } else {

@@ -8,7 +8,7 @@
 
 use super::{HookScheduler, questions::prepare_comparison, timetable::HookTimetable};
 use crate::logic::{
-    kinds, plan,
+    levels, plan,
     replica::Replica,
     state::{State, digest},
 };
@@ -48,7 +48,7 @@ impl Replica {
         // The state has a digest (hash) of the deployed declaration.
         let digest_differs = script.digest != digest(&declaration);
 
-        timetable.has_reported_options = self.state.allows(kinds::DELETED_OPTIONS);
+        timetable.has_reported_options = self.state.allows(levels::DELETED_OPTIONS);
         let lacks_options = self.state.lacks_option_origins(project);
 
         let is_new = script.applied != version;
@@ -62,7 +62,7 @@ impl Replica {
             let has_new_evaluation = evaluation.is_some() && evaluation != stored.evaluation;
             let has_changed = is_new || digest_differs || has_new_evaluation || lacks_options;
             let is_first_deploy = stored.was_deployed.is_none() && script.is_rollback.is_none();
-            if is_new && is_first_deploy && self.state.allows(kinds::DEPLOY_RECORDS) {
+            if is_new && is_first_deploy && self.state.allows(levels::DEPLOY_RECORDS) {
                 let text = plan_text(&self.state, project, stored, &declaration, &report.left_out);
                 declaration.plan = Some(text);
             }

@@ -10,7 +10,7 @@
 
 use super::json;
 use crate::logic::{
-    kinds,
+    levels,
     replica::outbox::Outbox,
     state::{State, bounded},
 };
@@ -634,7 +634,7 @@ impl Hook {
     /// Whether the replicated state has this hook's current record, or does not need to have it.
     fn is_saved(&self, project: &ProjectName, state: &State) -> bool {
         // No records are saved until the whole cluster runs a release that can read them.
-        let needs_saving = self.is_persisted && state.allows(kinds::HOOK_RECORDS);
+        let needs_saving = self.is_persisted && state.allows(levels::HOOK_RECORDS);
         if !needs_saving {
             return true;
         }

@@ -14,7 +14,7 @@ mod timetable;
 
 use super::evaluations::open_evaluation;
 use crate::logic::{
-    kinds,
+    levels,
     replica::{Config, Replica, outbox::Outbox},
     state::State,
 };
@@ -450,10 +450,10 @@ fn script_call(
     };
 
     // Old releases silently converted a script's invalid values, for example a secret to the text
-    // `[object Object]`. Since version `PLAIN_VALUES` of the log format, that is an error. Scripts
-    // that were applied earlier keep the old behaviour, so that an upgrade does not break them.
-    let log_version_when_applied = modules.kind;
-    let predates_strict_values = log_version_when_applied < Some(kinds::PLAIN_VALUES);
+    // `[object Object]`. Since the feature level `PLAIN_VALUES`, that is an error. Scripts that
+    // were applied earlier keep the old behaviour, so that an upgrade does not break them.
+    let level_when_applied = modules.feature_level;
+    let predates_strict_values = level_when_applied < Some(levels::PLAIN_VALUES);
     ScriptCall {
         name: name_in_log.into(),
         // No user waits for the output of this call.

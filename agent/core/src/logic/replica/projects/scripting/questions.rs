@@ -5,7 +5,7 @@
 
 use super::{HookScheduler, RunningHook, decrypt_saved_output, script_call};
 use crate::logic::{
-    kinds, plan,
+    levels, plan,
     replica::{
         Config, Replica, outbox::Outbox, projects::secret_encryption::seal_version,
         proposals::check_room,
@@ -152,7 +152,7 @@ impl Replica {
         let is_rollback = matches!(subject, PlanSubject::Rollback(_));
 
         // Note what the plan is based on, so that its apply can detect a change in between.
-        let base = self.state.allows(kinds::SAVED_PLANS).then(|| self.state.plan_base(&project));
+        let base = self.state.allows(levels::SAVED_PLANS).then(|| self.state.plan_base(&project));
         match self.version_to_plan(&project, subject) {
             Ok(mut modules) => {
                 modules.permissions = Permissions::intersection(modules.permissions, permissions);
@@ -205,9 +205,9 @@ impl Replica {
         self.state.check_version(project, &version)?;
         // Convert the validated request into a `ModuleSet`, the form in which versions are stored.
         let ProjectVersion { files, secrets, images, permissions, author, .. } = version;
-        // A version records the cluster's feature level (its `kind`), so that its script keeps the
-        // same rules after an upgrade of Disco.
-        let feature_level = self.state.kind_of_new_versions();
+        // A version records the cluster's feature level, so that its script keeps the same rules
+        // after an upgrade of Disco.
+        let feature_level = self.state.feature_level_of_new_versions();
         Ok(ModuleSet {
             pushed_ms: self.state.stamp_ms,
             files,
@@ -215,7 +215,7 @@ impl Replica {
             images,
             permissions,
             author,
-            kind: feature_level,
+            feature_level,
             ..ModuleSet::default()
         })
     }
@@ -347,8 +347,8 @@ impl Replica {
         // The client reads `None` in `images` or `chosen` (the services that the user has selected)
         // as "this cluster has not been upgraded to that feature yet". So send empty maps if it has
         // been.
-        let stores_versions = self.state.allows(kinds::VERSIONS);
-        let can_select_services = self.state.allows(kinds::SCOPES);
+        let stores_versions = self.state.allows(levels::VERSIONS);
+        let can_select_services = self.state.allows(levels::SCOPES);
         ApplyPlan {
             // A fingerprint of the project at the time of the request.
             base: question.base,
@@ -409,11 +409,11 @@ impl Replica {
         secrets: &SecretChanges,
         missing_files: &[RequiredUpload],
     ) -> Option<String> {
-        // The script may use options that need a newer version (`kind`) of the log format than the
-        // cluster allows yet. The user must then finish the upgrade first. Only the versions since
-        // Compose support was added are checked here.
-        let needed_log_version = declared.kind();
-        if needed_log_version >= kinds::COMPOSE && !self.state.allows(needed_log_version) {
+        // The script may use options that need a higher feature level than the cluster has. The
+        // user must then finish the upgrade first. Only the levels since Compose support was added
+        // are checked here.
+        let needed_level = declared.feature_level();
+        if needed_level >= levels::COMPOSE && !self.state.allows(needed_level) {
             return Some(TOO_EARLY.into());
         }
         if let Err(error) = self.check_like_apply(question, modules, declared, secrets) {
@@ -488,7 +488,7 @@ impl Replica {
             prepare_comparison(state, project, modules, question.is_rollback, &mut declared);
         let state = &*state;
 
-        let chosen = state.allows(kinds::SCOPES).then(|| chosen_services(modules, &declared));
+        let chosen = state.allows(levels::SCOPES).then(|| chosen_services(modules, &declared));
         let mut secrets = state.secret_changes(project, modules, question.is_rollback);
         let mut error = self.plan_error(question, modules, &declared, &secrets, &local_files);
         let disks = required_disks(&declared, state);
@@ -583,7 +583,7 @@ impl Replica {
             nodes_max: node_range.map(|range| range.max),
             disks,
             images: state
-                .allows(kinds::VERSIONS)
+                .allows(levels::VERSIONS)
                 .then(|| declared.images().map(|(name, digest)| (name.clone(), digest)).collect()),
         })
     }
@@ -631,7 +631,7 @@ fn planned_builds(
     local_images: &[String],
     state: &State,
 ) -> Option<PlannedBuilds> {
-    if !state.allows(kinds::BUILDS) {
+    if !state.allows(levels::BUILDS) {
         return None;
     }
     Some(PlannedBuilds {
@@ -666,7 +666,7 @@ fn missing_files(
     let written_paths = local_files::written(declared.services.values());
     // Nested mounts share one volume: `./data/db` is stored in the volume of `./data`. `roots`
     // holds these outermost paths, provided that all nodes run a release with such volumes.
-    let supports_local_volumes = state.allows(kinds::LOCAL_VOLUMES);
+    let supports_local_volumes = state.allows(levels::LOCAL_VOLUMES);
     let roots = supports_local_volumes
         .then(|| VolumeRoots::new(declared.services.values(), &state.local_volumes(project)));
     let volume_exists_for = |path: &str| state.has_volume_for_path(project, path);

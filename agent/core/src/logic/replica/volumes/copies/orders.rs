@@ -4,7 +4,7 @@
 
 use super::{images_for, images_with_logins, repository_secret, with_address};
 use crate::logic::{
-    kinds,
+    levels,
     replica::{
         Config, cluster::time::ClockTracker, projects::secret_encryption::decrypt_secret_by_name,
     },
@@ -81,7 +81,7 @@ pub(super) fn copy_order(
         packs_to_verify: None,
         parent: None,
         is_standby: false,
-        reports_damage: state.allows(kinds::DAMAGED_COPIES),
+        reports_damage: state.allows(levels::DAMAGED_COPIES),
         may_lack_files: false,
         may_stay_unverified: false,
         is_first: false,
@@ -143,7 +143,7 @@ fn move_order(
         MoveStep::Early | MoveStep::Last => {
             // During the early backup, the target node can already pull the services' images. This
             // is off until the whole cluster runs a release that supports it.
-            let pulls_images = moving.step == MoveStep::Early && state.allows(kinds::LOCAL_COPIES);
+            let pulls_images = moving.step == MoveStep::Early && state.allows(levels::LOCAL_COPIES);
             // The backup reads from the old volume's node, so look up its address.
             let volume_node = with_address(moving.from, state)?;
             let images = if pulls_images {
@@ -220,7 +220,7 @@ fn standby_order(
     }
     // Have the node also fetch the images of the volume's services, so that they start quickly in a
     // failover. This is off until the whole cluster runs a release that supports it.
-    let images = if state.allows(kinds::STACK_FAILOVER) {
+    let images = if state.allows(levels::STACK_FAILOVER) {
         failover_images(&base_order, state, config)
     } else {
         Vec::new()
@@ -264,8 +264,8 @@ fn backup_order(
 
     // Each of these features is off until the whole cluster runs the release that introduced it.
     // `PLACES` and `HISTORY` are just names for the version numbers of those releases.
-    let supports_unverified_backups = state.allows(kinds::PLACES);
-    let supports_verifying_packs = state.allows(kinds::HISTORY);
+    let supports_unverified_backups = state.allows(levels::PLACES);
+    let supports_verifying_packs = state.allows(levels::HISTORY);
 
     // The node reports a large first backup instead of making it, and gets this order again once
     // nothing waits for that backup. But a volume's very first one fails if it is large, unless a
@@ -292,7 +292,7 @@ fn backup_order(
         // The backup is incremental. Without a snapshot id, `snapshot` returns the newest one.
         parent: target.snapshot(None),
         is_first: is_first && !is_known_as_large,
-        reports_large: is_unmeasured && may_be_large && state.allows(kinds::LARGE_BACKUPS),
+        reports_large: is_unmeasured && may_be_large && state.allows(levels::LARGE_BACKUPS),
         spares_disk: target.is_scheduled_on_own_disk.is_some(),
         task: if has_pre_backup_command { pre_backup_task(name, node, state) } else { None },
         options,

@@ -5,7 +5,7 @@
 
 use super::PendingCopyOrder;
 use crate::logic::{
-    kinds,
+    levels,
     plan::{self, CallKey},
     replica::Replica,
     state::{State, bounded},
@@ -50,7 +50,7 @@ impl Replica {
         // A standby is a backup that is kept unpacked on another node, ready for a failover.
         let change = if self.state.standby_by_number(volume).is_some() {
             let images =
-                self.state.all_members_support(kinds::STACK_FAILOVER).then_some(pending.images);
+                self.state.all_members_support(levels::STACK_FAILOVER).then_some(pending.images);
             let snapshot = pending.standby_snapshot.unwrap_or_default();
             standby_outcome_change(repository, volume, snapshot, images, outcome)
         } else if pending.standby_snapshot.is_some() {
@@ -155,7 +155,7 @@ impl Replica {
             BackupOutcome::Restored => VolumeChange::Filled(volume),
             // Older builds can record damage only as an ordinary failure.
             BackupOutcome::Damaged { reason, is_filled }
-                if self.state.allows(kinds::DAMAGED_COPIES) =>
+                if self.state.allows(levels::DAMAGED_COPIES) =>
             {
                 let reason = bounded(&reason, EVENT_TEXT_BYTES_MAX);
                 VolumeChange::Damaged { repository, volume: restored_volume, reason, is_filled }
@@ -173,7 +173,7 @@ impl Replica {
                 }
                 failure(&reason, true)
             }
-            BackupOutcome::Large if self.state.allows(kinds::LARGE_BACKUPS) => {
+            BackupOutcome::Large if self.state.allows(levels::LARGE_BACKUPS) => {
                 VolumeChange::CopyIsLarge(repository)
             }
             BackupOutcome::Ready | BackupOutcome::Large => failed(UNEXPECTED_ANSWER),
@@ -231,7 +231,7 @@ impl Replica {
             return false;
         }
         // Nothing is pruned until the whole cluster has been upgraded to a release that can do so.
-        if !self.state.allows(kinds::PRUNING) {
+        if !self.state.allows(levels::PRUNING) {
             return false;
         }
 
@@ -293,7 +293,7 @@ fn facts_to_record(
     state: &State,
 ) -> Option<BackupDetails> {
     // Releases before `HISTORY` know no details at all.
-    if !state.allows(kinds::HISTORY) {
+    if !state.allows(levels::HISTORY) {
         return None;
     }
     Some(BackupDetails {
@@ -302,9 +302,9 @@ fn facts_to_record(
         // has really read this backup's share.
         read_until_ms: if facts.has_verified_packs { new_read_until_ms } else { None },
         // Whether the backup is of a single mounted file instead of a folder.
-        is_file: if state.allows(kinds::FILE_BACKUPS) { facts.is_file } else { None },
+        is_file: if state.allows(levels::FILE_BACKUPS) { facts.is_file } else { None },
         // Whether the backup has skipped device files.
-        lacks_devices: if state.allows(kinds::SKIPPED_DEVICES) {
+        lacks_devices: if state.allows(levels::SKIPPED_DEVICES) {
             facts.lacks_devices
         } else {
             None

@@ -9,7 +9,7 @@ mod updates;
 mod usage;
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded, services::migrations::SecretMigration},
 };
 use disco_model::{
@@ -33,20 +33,21 @@ pub struct SecretRecord {
     pub sealed: Vec<u8>,
     #[n(1)]
     pub changed_ms: u64,
-    /// `None`: it was set before kind 8.
+    /// `None`: it was set before feature level 8.
     #[n(2)]
     pub set_by: Option<SecretOrigin>,
-    /// What a person has replaced with this value (kind 9). It has no `previous` itself.
+    /// What a person has replaced with this value (feature level 9). It has no `previous` itself.
     #[n(3)]
     pub previous: Option<Box<SecretRecord>>,
-    /// Where the variables of its stack are in it (kind 10).
+    /// Where the variables of its stack are in it (feature level 10).
     #[n(4)]
     pub composition: Option<Box<Composition>>,
-    /// When a user last set it (kind 10). Only a secret with this time can override the Compose
-    /// variable of its name.
+    /// When a user last set it (feature level 10). Only a secret with this time can override the
+    /// Compose variable of its name.
     #[n(5)]
     pub override_set_ms: Option<u64>,
-    /// Set when its project is removed: the volumes and host paths of its services (kind 10).
+    /// Set when its project is removed: the volumes and host paths of its services (feature level
+    /// 10).
     #[n(6)]
     pub retained_for_volumes: Option<BTreeSet<String>>,
 }
@@ -58,10 +59,10 @@ pub enum SecretOrigin {
     User,
     #[n(1)]
     Stack(#[n(0)] String),
-    /// It ends with the service of `disco run` that has this name (kind 9).
+    /// It ends with the service of `disco run` that has this name (feature level 9).
     #[n(2)]
     Run(#[n(0)] String),
-    /// The leader has generated the value (kind 9).
+    /// The leader has generated the value (feature level 9).
     #[n(3)]
     Generated,
 }
@@ -148,7 +149,7 @@ impl State {
     /// cluster is upgraded to a release that has overrides.
     fn may_override_variables(&self, key: &SecretName) -> bool {
         let is_user_secret = self.is_reversible_user_secret(key);
-        is_user_secret && self.allows(kinds::VARIABLES)
+        is_user_secret && self.allows(levels::VARIABLES)
     }
 
     /// Returns the time stamp for a secret that a user sets now. The newest override of a variable
@@ -168,7 +169,7 @@ impl State {
         };
         // All managers must store the same record, so `set_by` stays unset until the whole cluster
         // is upgraded to a release that knows it.
-        if self.allows(kinds::VERSIONS) {
+        if self.allows(levels::VERSIONS) {
             record.set_by = Some(SecretOrigin::User);
         }
         // Save the old value, so that it can be restored if tasks fail with the new one. The
@@ -184,7 +185,7 @@ impl State {
     /// variable.
     fn is_reversible_user_secret(&self, key: &SecretName) -> bool {
         let is_internal = !is_secret_name(&key.name) || key.is_reserved();
-        !is_internal && self.allows(kinds::FAILED_UPDATES)
+        !is_internal && self.allows(levels::FAILED_UPDATES)
     }
 
     /// Returns what a rollback should restore if the secret `name` gets a new value now. That is
@@ -247,7 +248,7 @@ impl State {
 
         // Earlier releases also limit the number of secrets and the size of each. All managers must
         // agree, so these limits apply until the whole cluster is upgraded.
-        let has_legacy_limits = !self.allows(kinds::CAPACITY);
+        let has_legacy_limits = !self.allows(levels::CAPACITY);
         if has_legacy_limits {
             let value_bytes_max = self.capacity().secret_bytes;
             let total_bytes_max = self.capacity().secrets_bytes;
@@ -274,7 +275,7 @@ impl State {
             return true;
         }
         let key = SecretName::new(project.clone(), name);
-        key.is_backup_key() || (key.is_reserved() && self.allows(kinds::SCRIPT_PROVIDER))
+        key.is_backup_key() || (key.is_reserved() && self.allows(levels::SCRIPT_PROVIDER))
     }
 
     /// The names and lengths of the project's generated secrets that have no value.

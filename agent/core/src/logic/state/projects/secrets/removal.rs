@@ -5,7 +5,7 @@
 
 use super::{SecretOrigin, SecretRecord};
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -76,8 +76,8 @@ impl State {
     ) {
         // Old Disco releases deleted all secrets here. All managers must act alike, so secrets are
         // kept only once the whole cluster runs a release that keeps them (`allows`).
-        let keeps_generated_secrets = self.allows(kinds::VARIABLES);
-        let keeps_other_secrets = self.allows(kinds::KEPT_SECRETS) && !is_preview;
+        let keeps_generated_secrets = self.allows(levels::VARIABLES);
+        let keeps_other_secrets = self.allows(levels::KEPT_SECRETS) && !is_preview;
         // Collect the project's volumes. Each kept secret records them, and is deleted when they
         // are gone.
         let data: BTreeSet<String> = self

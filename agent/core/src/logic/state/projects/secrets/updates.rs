@@ -2,7 +2,7 @@
 
 use super::SecretRecord;
 use crate::logic::{
-    kinds,
+    levels,
     state::{
         State,
         apply::CommandOutcome,
@@ -224,7 +224,7 @@ impl State {
         );
 
         // Automatic rollbacks are off until the whole cluster runs a release that has them.
-        if !self.allows(kinds::FAILED_UPDATES) {
+        if !self.allows(levels::FAILED_UPDATES) {
             return;
         }
         let are_own_secrets = project == owner;
@@ -323,7 +323,7 @@ impl State {
         service: &str,
         spec: &ServiceSpec,
     ) -> Option<u64> {
-        if !self.allows(kinds::SECRET_MIGRATIONS) {
+        if !self.allows(levels::SECRET_MIGRATIONS) {
             return None;
         }
         let project = ProjectName::from_full_name(service);

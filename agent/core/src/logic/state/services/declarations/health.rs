@@ -4,7 +4,7 @@
 //! or wording is used only once the whole cluster runs a release that has it.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, services::condition::Assessor},
 };
 use disco_model::services::{
@@ -26,12 +26,12 @@ impl State {
         self.advance_stops_and_starts();
 
         // Earlier releases always check all services, and all managers must add the same events.
-        let may_check_single_service = self.allows(kinds::CAPACITY);
+        let may_check_single_service = self.allows(levels::CAPACITY);
         let only = if may_check_single_service { only } else { None };
 
         // An `Assessor` decides whether a service is ready, as `disco status` shows it. Earlier
         // releases only count replicas, so none is used until the cluster is upgraded.
-        let assessor = self.allows(kinds::CONDITIONS).then(|| Assessor::new(self));
+        let assessor = self.allows(levels::CONDITIONS).then(|| Assessor::new(self));
         let mut changes = Vec::new();
         for service in self.services.values() {
             if only.is_none_or(|name| service.name == name)
@@ -99,7 +99,7 @@ impl State {
             // A task that has ended as intended counts as up even if its node is lost. Older
             // releases did not count such a task.
             let is_done =
-                self.allows(kinds::FINISHED_TASKS) && task.last_report.state == TaskState::Exited;
+                self.allows(levels::FINISHED_TASKS) && task.last_report.state == TaskState::Exited;
             up += u32::from(is_done || task.is_up_on(node));
             starting += u32::from(task.is_starting_on(node));
         }

@@ -5,7 +5,7 @@
 //! may be weeks later, so a failure then rolls back neither the project nor any other node.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{Assessor, State, apply::CommandOutcome, events::bounded, is_out_of_tries},
 };
 use disco_model::{
@@ -28,7 +28,7 @@ impl State {
     /// Whether the tasks of this lost node wait for its return, as long as no other node can take
     /// them over. A node that is drained or being removed is not expected back.
     pub(crate) fn is_expected_back(&self, node: &NodeRecord) -> bool {
-        self.allows(kinds::LATE_UPDATES) && !node.drained && !self.is_leaving(node)
+        self.allows(levels::LATE_UPDATES) && !node.drained && !self.is_leaving(node)
     }
 
     /// Returns the lost nodes that are expected back, and on which `service` may run.
@@ -49,7 +49,7 @@ impl State {
         service: &'a ServiceRecord,
     ) -> impl Iterator<Item = &'a TaskRecord> {
         let is_per_node =
-            service.spec().replicas == Replicas::EveryNode && self.allows(kinds::LATE_UPDATES);
+            service.spec().replicas == Replicas::EveryNode && self.allows(levels::LATE_UPDATES);
         // A device on which it has failed stays out of it, and has a problem of its own.
         let is_skipped = move |node| {
             !self.is_present(node)
@@ -115,7 +115,7 @@ impl State {
                 || it.migration == Some(Migration::Running)
                 || (it.is_updating() && self.awaits_stopped_service(it))
         };
-        self.allows(kinds::LATE_UPDATES)
+        self.allows(levels::LATE_UPDATES)
             && self.script_of(project).is_some_and(|script| script.applied == script.version)
             && self.services_of(project).any(waits)
             && !self.services_of(project).any(|it| matches!(it.rollout, Rollout::Stopped(_)))

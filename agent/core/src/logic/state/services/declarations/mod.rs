@@ -1,8 +1,8 @@
 //! Creates services and changes their specs.
 //!
 //! Each change adds a numbered *version* of the service's spec and begins an update, which normally
-//! replaces the tasks (replicas) of older versions. `allows(kinds::X)` keeps a newer rule off until
-//! the whole cluster has been upgraded to a release that has it.
+//! replaces the tasks (replicas) of older versions. `allows(levels::X)` keeps a newer rule off
+//! until the whole cluster has been upgraded to a release that has it.
 
 mod auto_restart;
 mod health;
@@ -14,7 +14,7 @@ mod validation;
 
 use super::condition::is_out_of_tries;
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded, projects::records::no_project},
 };
 use disco_model::{
@@ -231,7 +231,7 @@ impl State {
                     None => self.create_service_record(&name, spec),
                 };
                 let mut text = self.version_text(&name, version);
-                if kind == UpdateKind::Rollback && self.allows(kinds::DEPLOY_RECORDS) {
+                if kind == UpdateKind::Rollback && self.allows(levels::DEPLOY_RECORDS) {
                     text = format!("rolled back to {text}");
                 }
                 self.update_event(kind, &name, &text);
@@ -269,7 +269,7 @@ impl State {
     fn create_service_record(&mut self, name: &str, spec: ServiceSpec) -> u64 {
         // Tasks of a removed service with this name may still be running. Choose a version number
         // above theirs, so that those tasks are not mistaken for tasks of the new spec.
-        let highest_old_version = if self.allows(kinds::VERSION_HISTORY) {
+        let highest_old_version = if self.allows(levels::VERSION_HISTORY) {
             self.tasks_of(name).map(|task| task.version).max()
         } else {
             None
@@ -295,7 +295,7 @@ impl State {
             // Every new service gets this flag, once the cluster supports it. It makes the use of a
             // machine's sockets or folders a hard constraint. For older services, that is only a
             // preference.
-            has_strict_constraints: self.allows(kinds::TIES).then_some(true),
+            has_strict_constraints: self.allows(levels::TIES).then_some(true),
             // The rest begins empty.
             healthy: false,
             manual_replicas: None,
@@ -341,7 +341,7 @@ impl State {
     /// because all managers must store the same events.
     fn version_text(&self, name: &str, version: u64) -> String {
         match self.version_number(name) {
-            _ if !self.allows(kinds::FAILED_UPDATES) => format!("version {version}"),
+            _ if !self.allows(levels::FAILED_UPDATES) => format!("version {version}"),
             Some(number) => format!("version {number}"),
             None => "its declaration".into(),
         }
@@ -371,7 +371,7 @@ impl State {
         // Keep the host name if the service goes from one replica to several or back, and the user
         // has set one in neither spec. The rule is off until all nodes run a release that has it.
         if let Some(current) = self.services.get(name).map(ServiceRecord::spec)
-            && self.allows(kinds::FEWER_INTERRUPTIONS)
+            && self.allows(levels::FEWER_INTERRUPTIONS)
             && next.is_from_compose()
             && current.has_one_task() != next.has_one_task()
             && has_default(current)
@@ -400,8 +400,8 @@ impl State {
         self.forget_updated_nodes(name);
         let Some(service) = self.services.get(name) else { return 0 };
         let next_version = service.version + 1;
-        let remembers_restart = self.allows(kinds::VERSION_HISTORY);
-        let restart_keeps_files = self.allows(kinds::HAND_OVER);
+        let remembers_restart = self.allows(levels::VERSION_HISTORY);
+        let restart_keeps_files = self.allows(levels::HAND_OVER);
         let migration = self.next_migration(name, &spec);
         let may_run_on_devices = self.may_run_on_devices(name, &spec);
         let autoscaled_replicas = spec
@@ -465,7 +465,7 @@ impl State {
     /// Whether the migration (`update.before`) of the service's unfinished update may have changed
     /// the files in a writable folder that differs in `new_spec`. Only a new task restores them.
     fn may_have_migrated_folder(&self, service: &ServiceRecord, new_spec: &ServiceSpec) -> bool {
-        self.allows(kinds::FAILED_UPDATES)
+        self.allows(levels::FAILED_UPDATES)
             && service.spec().migration_command.is_some()
             && service.rollout != Rollout::Done
             && service.spec().edited_folder(new_spec).is_some()
@@ -498,7 +498,7 @@ impl State {
         // An update gives failed tasks a fresh start, except those of cron jobs. The rule is off
         // until all nodes run a release that has it.
         let is_cron_job = new_spec.schedule.is_some();
-        let retries_failed_tasks = self.allows(kinds::CONDITIONS) && !is_cron_job;
+        let retries_failed_tasks = self.allows(levels::CONDITIONS) && !is_cron_job;
 
         // Two differences need no restart:
         // - Scaling has changed the default host name.

@@ -1,11 +1,11 @@
 //! Records the progress of a service's update (its *rollout*), and cleans up when it is complete.
 //!
-//! All managers must compute the same state. So `allows(kinds::X)` keeps a newer rule off until the
-//! whole cluster runs the release that added it. X is only a label for that release.
+//! All managers must compute the same state. So `allows(levels::X)` keeps a newer rule off until
+//! the whole cluster runs the release that added it. X is only a label for that release.
 
 use super::no_service;
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
@@ -25,7 +25,7 @@ impl State {
     ) -> CommandOutcome {
         let attempt = self.attempt_of(name);
         let version_name = self.version_text(name, version);
-        let updates_health = self.allows(kinds::CONDITIONS);
+        let updates_health = self.allows(levels::CONDITIONS);
         let Some(service) = self.services.get_mut(name) else { return no_service(name) };
         if service.version != version {
             return CommandOutcome::refused(
@@ -96,7 +96,7 @@ impl State {
         self.event("service.updated", name, &self.reworded(wording, old_wording));
 
         // A rollback does not count as a deployment, except in older releases.
-        if !is_rollback || !self.allows(kinds::FAILED_UPDATES) {
+        if !is_rollback || !self.allows(levels::FAILED_UPDATES) {
             self.deploy_event("service.deployed", name, version_name);
         }
 
@@ -108,7 +108,7 @@ impl State {
         self.update_home_after_rollout(name);
 
         // Older releases lack these two steps.
-        if self.allows(kinds::CONDITIONS) {
+        if self.allows(levels::CONDITIONS) {
             // Recompute whether this one service is healthy.
             self.update_health_of(Some(name));
             // In a project that is deployed from git, a slow update may have marked its commit as
@@ -125,7 +125,7 @@ impl State {
         service: &str,
         text: &str,
     ) {
-        if self.allows(kinds::DEPLOY_EVENTS) && service_of_one_off(service).is_none() {
+        if self.allows(levels::DEPLOY_EVENTS) && service_of_one_off(service).is_none() {
             self.event(event, service, text);
         }
     }

@@ -1,11 +1,11 @@
 //! Restarts services, and rolls single services back to an earlier spec. Both add a numbered
 //! *version* of the service's spec, which replaces the tasks (replicas) of older versions.
 //!
-//! `allows(kinds::X)` keeps a newer rule off until the whole cluster runs a release that has it.
+//! `allows(levels::X)` keeps a newer rule off until the whole cluster runs a release that has it.
 
 use super::{InitializingDependents, VersionCause, no_service};
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -150,7 +150,7 @@ impl State {
     /// Such a task is older than the version of the latest restart or secret change.
     /// Unlike a restarted task, it is not marked to pass its files on to a successor.
     fn has_task_with_old_secret(&self, name: &str) -> bool {
-        if !self.allows(kinds::FAILED_UPDATES) {
+        if !self.allows(levels::FAILED_UPDATES) {
             return false;
         }
         let Some(renewed) = self.services.get(name).and_then(|service| service.restart_version)
@@ -268,7 +268,7 @@ impl State {
             });
         };
         let spec = service.specs.get(&target).expect("a rollback target is a kept spec");
-        if self.allows(kinds::VOLUME_NAMES)
+        if self.allows(levels::VOLUME_NAMES)
             && let Some(reason) = self.lost_content(name, spec)
         {
             return CommandOutcome::refused("invalid", reason);
@@ -276,7 +276,7 @@ impl State {
         let spec = self.with_renamed_volumes(spec);
         // If the update had stopped, keep the reason. Older releases do not.
         let stop_reason = if let Rollout::Stopped(stop_reason) = &service.rollout
-            && self.allows(kinds::VERSION_HISTORY)
+            && self.allows(levels::VERSION_HISTORY)
         {
             Some(stop_reason.clone())
         } else {
@@ -292,7 +292,7 @@ impl State {
             .as_ref()
             .map(|stop_reason| format!(", because {stop_reason}"))
             .unwrap_or_default();
-        let text = match self.allows(kinds::FAILED_UPDATES) {
+        let text = match self.allows(levels::FAILED_UPDATES) {
             true => format!("rolled back{because}"),
             false => self.reworded(
                 format!("version {version}: rolled back to version {target}{because}"),

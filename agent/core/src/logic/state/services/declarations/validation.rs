@@ -1,7 +1,7 @@
 //! Checks that a service's name and spec are valid.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, events::bounded},
 };
 use disco_model::{
@@ -68,12 +68,12 @@ impl State {
         // allows sharing. Older releases also require the volume to belong to the service's
         // project.
         for volume in spec.container.iter().flat_map(|container| container.volumes()) {
-            let owner = if self.allows(kinds::SCOPES) {
+            let owner = if self.allows(levels::SCOPES) {
                 ProjectName::from_full_name(volume)
             } else {
                 project.clone()
             };
-            let is_per_node = self.allows(kinds::DEVICES) && per_node::is_per_node(volume);
+            let is_per_node = self.allows(levels::DEVICES) && per_node::is_per_node(volume);
             let declared = if is_per_node { per_node::declared_name(volume) } else { volume };
             if !owner.owns(volume) || !service::is_name(&owner.short_name(declared)) {
                 return Err(format!(

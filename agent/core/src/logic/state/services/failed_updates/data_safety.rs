@@ -4,7 +4,7 @@
 //! to go on. It also skips a service that is still initializing a new volume.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{
         State, projects::compose_secrets::SecretChanges,
         services::declarations::InitializingDependents,
@@ -40,7 +40,7 @@ impl State {
     ) -> BTreeSet<String> {
         // A declaration can name services that it is not meant to change.
         let untouched = match &declaration.untouched {
-            Some(names) if self.allows(kinds::NAMED_CHANGES) => names.clone(),
+            Some(names) if self.allows(levels::NAMED_CHANGES) => names.clone(),
             _ => BTreeSet::new(),
         };
         self.restore_updated_images(project, declaration, &untouched);
@@ -52,7 +52,7 @@ impl State {
         // earlier files are lost must go on running too.
         let lacks_files = |name: &String| {
             let old_spec = declaration.services.get(name);
-            self.allows(kinds::VOLUME_NAMES)
+            self.allows(levels::VOLUME_NAMES)
                 && old_spec.is_some_and(|spec| self.lost_content(name, spec).is_some())
         };
         let left_running: Vec<String> = self

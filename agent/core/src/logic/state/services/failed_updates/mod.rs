@@ -10,7 +10,7 @@ mod problems;
 
 use super::declarations::InitializingDependents;
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded, projects::returns::is_applied_again},
 };
 use disco_model::{
@@ -80,7 +80,7 @@ impl State {
     /// all.
     pub(super) fn roll_back_failed_update(&mut self, name: &str, reason: &str, attempt: Attempt) {
         let is_one_off = service_of_one_off(name).is_some();
-        if !self.allows(kinds::FAILED_UPDATES) || is_one_off {
+        if !self.allows(levels::FAILED_UPDATES) || is_one_off {
             return;
         }
         let Some(service) = self.services.get(name) else {
@@ -146,7 +146,7 @@ impl State {
             Some(origin) if has_same_spec => {
                 let failed_migration = self.services[name]
                     .failed_migration
-                    .filter(|_| self.allows(kinds::SECRET_MIGRATIONS));
+                    .filter(|_| self.allows(levels::SECRET_MIGRATIONS));
                 if let Some(secrets) = self.undo_secret_change(&project, &origin, rolls_back_origin)
                 {
                     // Keep the evidence, which the restart with the previous values has cleared.
@@ -262,7 +262,7 @@ impl State {
     fn is_optional(&self, name: &str) -> bool {
         let waits =
             || self.services.values().filter_map(|other| other.spec().after.as_ref()?.get(name));
-        self.allows(kinds::NAMED_CHANGES)
+        self.allows(levels::NAMED_CHANGES)
             && waits().next().is_some()
             && waits().all(|until| until.accepts_failure())
     }
@@ -302,7 +302,7 @@ impl State {
     /// version pinned, for example after `disco service update`. An automatic rollback to this
     /// version then restores the images that really ran. Call it before a new version takes effect.
     pub(in crate::logic::state) fn note_updated_images(&mut self, project: &ProjectName) {
-        if !self.allows(kinds::FAILED_UPDATES) {
+        if !self.allows(levels::FAILED_UPDATES) {
             return;
         }
         let Some(deployed) = self.script_of(project).and_then(ScriptRecord::deployed) else {
@@ -399,7 +399,7 @@ impl State {
         before: &BTreeMap<String, ServiceBeforeApply>,
         untouched: &BTreeSet<String>,
     ) {
-        if !self.allows(kinds::FAILED_UPDATES) {
+        if !self.allows(levels::FAILED_UPDATES) {
             return;
         }
         let Some(script) = self.script_of(project) else {
@@ -410,7 +410,7 @@ impl State {
         let applied_number =
             if script.is_rollback.is_none() { script.deployed_number } else { None };
         let failed = script.failed.clone();
-        let has_partial_applies = self.allows(kinds::NAMED_CHANGES);
+        let has_partial_applies = self.allows(levels::NAMED_CHANGES);
 
         for service in self.services.values_mut().filter(|service| {
             project.owns(&service.name) && service_of_one_off(&service.name).is_none()

@@ -1,8 +1,8 @@
 //! Keeps an upgrade of Disco from changing the specs of deployed services.
 //!
-//! `allows(kinds::X)` keeps a newer rule off until the whole cluster runs a release that has it.
+//! `allows(levels::X)` keeps a newer rule off until the whole cluster runs a release that has it.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{projects::script::ModuleSet, services::service::ServiceSpec};
 
 impl State {
@@ -19,48 +19,48 @@ impl State {
         applied_version: Option<&ModuleSet>,
         spec: &mut ServiceSpec,
     ) {
-        // Find the number of the Disco release that made the deploy; the code calls such a number a
-        // `kind`. The oldest releases recorded none, and `None` is less than any number.
+        // Find the feature level at which the deploy was made. The oldest releases recorded none,
+        // and `None` is less than any number.
         let deploy_release = match applied_version {
-            Some(version) => version.kind,
-            None => Some(self.kinds_allowed()),
+            Some(version) => version.feature_level,
+            None => Some(self.feature_level()),
         };
-        // `predates(kinds::X)` is true if the deploy is older than the release X. Each release is
+        // `predates(levels::X)` is true if the deploy is older than the release X. Each release is
         // named after one of its features, which need not be the option that is cleared here.
         let predates = |release: u32| deploy_release < Some(release);
 
         // `shares_data` and `written_rollback` need a recent deploy, and also an upgraded cluster.
         let is_from_oldest_release = deploy_release.is_none();
-        if is_from_oldest_release || !self.allows(kinds::FAILED_UPDATES) {
+        if is_from_oldest_release || !self.allows(levels::FAILED_UPDATES) {
             // Forget that the user wrote `order: "start-first"` for a service with volumes.
             spec.update.shares_data = None;
             // Forget that the user wrote the option `rollback`.
             spec.update.written_rollback = None;
         }
-        if predates(kinds::DECLARED_SIGTERM) {
+        if predates(levels::DECLARED_SIGTERM) {
             spec.declares_sigterm = None;
         }
         if let Some(container) = &mut spec.container {
             container.clear_options_added_after(deploy_release.unwrap_or(0));
         }
-        if predates(kinds::MEASURED_MEMORY) {
+        if predates(levels::MEASURED_MEMORY) {
             // Forget that the user wrote `order: "start-first"` for a service without volumes.
             spec.update.written_start_first = None;
         }
-        if predates(kinds::LATE_UPDATES) {
+        if predates(levels::LATE_UPDATES) {
             spec.update.written_default_deadline = None;
         }
         // Earlier releases ignored Compose's placement constraint `node.hostname`.
-        if predates(kinds::TIES) && spec.is_from_compose() {
+        if predates(levels::TIES) && spec.is_from_compose() {
             clear_node_hostname_constraint(spec);
         }
-        if predates(kinds::AUTO_RESTART) {
+        if predates(levels::AUTO_RESTART) {
             spec.restart.is_auto = None;
         }
         if let Some(public) = &mut spec.public {
             // Only a plan needs this list, and it is never stored.
             public.inherited.clear();
-            if predates(kinds::PATH_PREFIXES) {
+            if predates(levels::PATH_PREFIXES) {
                 public.routes.iter_mut().flatten().for_each(|it| it.options.is_prefix = None);
             }
         }

@@ -7,7 +7,7 @@
 
 use super::PathLookup;
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, has_labels},
 };
 use disco_model::{
@@ -72,7 +72,7 @@ impl State {
     pub(crate) fn is_on_each_node(&self, name: &str) -> bool {
         let is_bind_mount = name.starts_with('/');
         // This rule is off until all nodes run a release that has it.
-        if !is_bind_mount || !self.allows(kinds::TIES) {
+        if !is_bind_mount || !self.allows(levels::TIES) {
             return false;
         }
         // Every machine has system paths like `/etc/hosts`.
@@ -361,7 +361,7 @@ impl State {
     fn is_written_on(&self, node: &NodeRecord, path: &str) -> bool {
         node.host.as_ref().is_some_and(|host| host.written.contains(path))
             || self.volume(path).is_some_and(|volume| volume.node == node.id)
-            || !self.allows(kinds::TIES) && self.folders_of_replicas_on(node.id).contains(path)
+            || !self.allows(levels::TIES) && self.folders_of_replicas_on(node.id).contains(path)
     }
 
     /// Returns the nodes on which the service has tasks with bind mounts or, if there are none, the
@@ -515,7 +515,7 @@ impl State {
         to: NodeId,
     ) -> Option<String> {
         let refusal = format!("its services write to {path}, a bind mount, which cannot move");
-        if !self.allows(kinds::TIES) {
+        if !self.allows(levels::TIES) {
             return Some(refusal);
         }
         let option = format!("`place: {{ on_each_node: [\"{path}\"] }}`");

@@ -2,10 +2,10 @@
 //! failover or a drain does not change the home, so the service can return there and keep the IP
 //! address by which others know it.
 //!
-//! `TIES` names the release that added homes. `allows(kinds::TIES)` is true once all nodes run it.
+//! `TIES` names the release that added homes. `allows(levels::TIES)` is true once all nodes run it.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, has_labels, volumes::backup_schedule::reachable},
 };
 use disco_model::{
@@ -51,14 +51,14 @@ impl State {
 
         // Homes are recorded only once all nodes run a release that supports them. Until then, use
         // the nodes of the current tasks. A one-off task uses those of its service.
-        if !self.allows(kinds::TIES) {
+        if !self.allows(levels::TIES) {
             let declared_name = service_of_one_off(service).unwrap_or(service);
             homes.extend(self.tasks_of(declared_name).map(|task| task.node));
         }
         homes.retain(|id| {
             self.nodes.get(id).is_some_and(|node| {
                 // Earlier releases keep a home that `place.node` excludes.
-                let is_admitted = !self.allows(kinds::DEVICES) || self.admits(node, service, spec);
+                let is_admitted = !self.allows(levels::DEVICES) || self.admits(node, service, spec);
                 !self.is_leaving(node) && has_labels(node, spec) && is_admitted
             })
         });
@@ -168,7 +168,7 @@ impl State {
         let Some(spec) = self.services.get(service).and_then(|it| it.specs.get(&version)) else {
             return;
         };
-        if !self.allows(kinds::TIES) || spec.builds_on.is_some() {
+        if !self.allows(levels::TIES) || spec.builds_on.is_some() {
             return;
         }
 
@@ -197,7 +197,7 @@ impl State {
         let could_stay =
             self.homes(service, spec).iter().any(|home| self.takes_tasks(&self.nodes[home]));
         let node = self.tasks_of(service).find(|task| task.should_run).map(|task| task.node);
-        if self.allows(kinds::TIES)
+        if self.allows(levels::TIES)
             && could_stay
             && spec.has_public_port()
             && !spec.is_from_compose()
@@ -231,7 +231,7 @@ impl State {
     /// Returns the initial home of a new service: the cluster's only server, if there is just one.
     /// This also applies to a job that first runs after other nodes have joined.
     pub(in crate::logic::state) fn first_homes(&self) -> Option<Vec<NodeId>> {
-        (self.allows(kinds::TIES) && self.has_one_server()).then(|| self.server_ids().collect())
+        (self.allows(levels::TIES) && self.has_one_server()).then(|| self.server_ids().collect())
     }
 
     /// Makes a service's node a hard placement constraint if `next_spec` is its first stored spec
@@ -246,7 +246,7 @@ impl State {
         let depends_on_node = |spec: &ServiceSpec| {
             !spec.host_dependencies().is_empty() || spec.folders_of_replicas().next().is_some()
         };
-        if self.allows(kinds::TIES)
+        if self.allows(levels::TIES)
             && depends_on_node(next_spec)
             && let Some(service) = self.services.get_mut(service)
             && !service.specs.values().any(|spec| depends_on_node(spec))

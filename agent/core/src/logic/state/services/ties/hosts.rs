@@ -1,7 +1,7 @@
 //! What the state knows of each node's machine: its host name, and its files at mounted paths.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -18,7 +18,7 @@ impl State {
     pub(crate) fn hostname_change(&self, node: NodeId, reported: &str) -> Option<Command> {
         let is_new = self.nodes.get(&node)?.host.as_ref().is_none_or(|host| host.name != reported);
         let is_valid = (1..=NAME_BYTES_MAX).contains(&reported.len());
-        (is_new && is_valid && self.allows(kinds::TIES))
+        (is_new && is_valid && self.allows(levels::TIES))
             .then(|| Command::NodeHostname { node, name: reported.into() })
     }
 

@@ -11,7 +11,7 @@ mod homes;
 mod hosts;
 mod removal;
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::ids::NodeId,
     services::{
@@ -55,7 +55,7 @@ impl State {
         let mut ties =
             self.ties_from_reports(service, spec, &|node, path| self.content_at(node, path));
         // Until the upgrade is finished, the state does not know which nodes have files.
-        ties.retain(|tie| tie.kind == ConstraintKind::Volume || self.allows(kinds::TIES));
+        ties.retain(|tie| tie.kind == ConstraintKind::Volume || self.allows(levels::TIES));
         ties
     }
 

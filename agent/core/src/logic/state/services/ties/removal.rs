@@ -1,7 +1,7 @@
 //! Finds what prevents the removal of a running node, besides volumes. A lost machine may be
 //! replaced regardless, because its files cannot be copied anyway.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::{ids::NodeId, shell},
     cluster::node::NodeRecord,
@@ -26,7 +26,7 @@ impl State {
     pub(crate) fn obstacle_to_removal(&self, id: NodeId) -> Option<RemovalObstacle> {
         let node = self.nodes.get(&id)?;
         // The nodes' files are recorded only once the whole cluster runs a release that does so.
-        if !self.allows(kinds::TIES) || !self.stays(node) {
+        if !self.allows(levels::TIES) || !self.stays(node) {
             return None;
         }
         if let Some(path) = self.sole_folder_on(node) {

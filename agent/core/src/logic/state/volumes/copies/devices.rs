@@ -2,7 +2,7 @@
 //! backup late. It may be stolen, so it has repositories and passwords of its own, and its backups
 //! yield to those of servers.
 //!
-//! No state of an earlier release has a device, so these rules need no check of the allowed kinds.
+//! No state of an earlier release has a device, so these rules need no check of the feature level.
 
 use crate::logic::state::State;
 use disco_model::{

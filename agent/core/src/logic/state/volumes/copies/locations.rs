@@ -1,9 +1,10 @@
 //! Chooses where a volume's backups are stored: on another node, in an S3 bucket, or in a folder.
 //! As in restic, the backups in one such location form a repository.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::ids::NodeId,
     cluster::node::NodeRecord,
@@ -55,7 +56,7 @@ impl State {
         self.repositories_of(volume.number)
             .map(|(_, repository)| repository)
             .filter(|repository| {
-                self.allows(kinds::LOCAL_COPIES) || repository.node() != Some(volume.node)
+                self.allows(levels::LOCAL_COPIES) || repository.node() != Some(volume.node)
             })
             .max_by_key(|repository| (repository.is_due, repository.changed_ms))
     }
@@ -76,7 +77,7 @@ impl State {
 
         // A node whose owner lets the cluster use only a share of the disk stores no backups.
         let has_disk_quota = own_node.offer().configured.disk.is_some();
-        if self.allows(kinds::LOCAL_COPIES) && is_online && !has_disk_quota {
+        if self.allows(levels::LOCAL_COPIES) && is_online && !has_disk_quota {
             Some(RepositoryLocation::Node(own_node.id))
         } else {
             None
@@ -202,7 +203,7 @@ impl State {
     /// with it.
     fn node_of_newest_remote_backup(&self, volume: &VolumeRecord) -> Option<NodeId> {
         let is_on_own_node = |repository: &Repository| {
-            self.allows(kinds::LOCAL_COPIES) && repository.node() == Some(volume.node)
+            self.allows(levels::LOCAL_COPIES) && repository.node() == Some(volume.node)
         };
         let (_, newest) = self
             .repositories_of(volume.number)

@@ -2,11 +2,12 @@
 //!
 //! The volumes of services that call each other form a *group*, and are backed up in order.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
 use super::{BackupCause, name_for_device};
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
@@ -34,7 +35,7 @@ impl State {
         let short_name = bounded(name, NAME_BYTES_MAX);
         let is_bind_mount = name.starts_with('/');
         // Backups of bind mounts came in the same release as the backup history.
-        let supports_bind_mounts = self.allows(kinds::HISTORY);
+        let supports_bind_mounts = self.allows(levels::HISTORY);
         if is_bind_mount && !supports_bind_mounts {
             return CommandOutcome::refused(
                 "invalid",
@@ -197,7 +198,7 @@ impl State {
         if is_from_before_cluster_restore || is_damaged || is_of_earlier_volume_with_same_name {
             return false;
         }
-        if self.allows(kinds::PRUNING) {
+        if self.allows(levels::PRUNING) {
             return true;
         }
 
@@ -246,7 +247,7 @@ impl State {
         let is_scheduled_on_own_disk =
             matches!(cause, BackupCause::Schedule | BackupCause::Migration)
                 && location == RepositoryLocation::Node(volume.node)
-                && self.allows(kinds::OWN_DISK_BACKUPS);
+                && self.allows(levels::OWN_DISK_BACKUPS);
         let new = self.new_repository(name, volume, location);
 
         // A new repository gets the next number from the counter `last`.

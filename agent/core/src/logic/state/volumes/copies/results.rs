@@ -1,11 +1,12 @@
 //! Records the results of backups and restores: success, failure, or damaged data. As in restic,
 //! a volume's backups are stored in a repository. Each repository has a number as its ID.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
 use super::BackupCause;
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded, volumes::retention::ask_for_pruning},
 };
 use disco_model::{
@@ -34,7 +35,7 @@ impl State {
         let bytes_before = self.backed_up_bytes(volume).unwrap_or(0);
 
         // If the volume has lost most of its data, protect the earlier backups.
-        if self.allows(kinds::HISTORY) {
+        if self.allows(levels::HISTORY) {
             self.protect_backups_if_shrunk(volume, &backup);
         }
 
@@ -86,7 +87,7 @@ impl State {
         // If backups are more frequent than hourly, reduce older ones to one per hour or day.
         self.thin_backups(number);
         // Delete the backups that are older than the retention period.
-        if self.allows(kinds::PRUNING) {
+        if self.allows(levels::PRUNING) {
             self.expire_backups(volume);
         }
         // Limit how many backups the cluster's state lists. This deletes no data.
@@ -97,7 +98,7 @@ impl State {
     /// a new backup. `has_failed_read` says that data in `number` could not be read back, so the
     /// other repositories may still be needed.
     fn clean_up_other_repositories(&mut self, volume: u64, number: u64, has_failed_read: bool) {
-        if !self.allows(kinds::HISTORY) {
+        if !self.allows(levels::HISTORY) {
             // Older releases simply keep two repositories for each volume.
             self.end_third_repository(volume, number);
         } else if !has_failed_read {
@@ -247,7 +248,7 @@ impl State {
     /// Frees disk space for the next attempt, after a backup into the repository `number` has
     /// failed on a full disk.
     fn free_space_after_failed_backup(&mut self, number: u64) {
-        let supports_pruning = self.allows(kinds::PRUNING);
+        let supports_pruning = self.allows(levels::PRUNING);
         let Some(repository) = self.repository_mut(number) else { return };
         let location = repository.location.clone();
         if repository.newest.is_none() {

@@ -19,7 +19,7 @@
 // a leader. A machine that its cloud reports as terminated gets no extra wait.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded, rough_duration},
 };
 use disco_model::{
@@ -222,7 +222,7 @@ impl State {
 
         // Create the new volumes, which get consecutive numbers. Each records the whole group,
         // because all must take over their names at once.
-        let is_failover = self.allows(kinds::STACK_FAILOVER).then_some(true);
+        let is_failover = self.allows(levels::STACK_FAILOVER).then_some(true);
         let first_number = self.volumes.as_ref().map_or(0, |volumes| volumes.last) + 1;
         let group_numbers: Vec<u64> = (first_number..).take(parts.len()).collect();
         for ((name, repository), number) in parts.into_iter().zip(&group_numbers) {
@@ -303,7 +303,7 @@ impl State {
         };
         // Older releases do not store this record. So leave it out unless the whole cluster is
         // upgraded.
-        let is_recorded = self.allows(kinds::DROPPED_WRITES);
+        let is_recorded = self.allows(levels::DROPPED_WRITES);
         if let Some(new) =
             self.volumes.as_mut().and_then(|volumes| volumes.trashed.get_mut(&new.record.number))
         {

@@ -5,7 +5,8 @@
 //! job that another service waits for. Such a repetition is called a rerun, and gets up to five
 //! attempts. `plan/services/reruns.rs` decides when each begins.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
 // The manual has the rules for users: docs/reference/backups.md#migrations-after-a-failover.
 //
@@ -13,7 +14,7 @@
 // least 150 seconds, and `disco node restore` waits for the final result.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{Assessor, State, apply::CommandOutcome, services::declarations::VersionCause},
 };
 use disco_model::services::{
@@ -32,7 +33,7 @@ impl State {
     /// older backup can repeat that work. For a job, this also completes a pending repetition. A
     /// service with `update.before` completes it with that migration instead.
     pub(in crate::logic::state) fn note_finished_task(&mut self, name: &str) {
-        if self.allows(kinds::STACK_FAILOVER)
+        if self.allows(levels::STACK_FAILOVER)
             && let Some(service) = self.services.get_mut(name)
         {
             service.finished_ms = Some(self.stamp_ms);

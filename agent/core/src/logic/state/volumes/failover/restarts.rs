@@ -4,7 +4,8 @@
 //! backup, it would keep running on the older schema. So each stateless service that depends on the
 //! database restarts once, when the database is up again. `plan/services/reruns.rs` decides when.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
 // The manual has the rules for users: docs/reference/backups.md#migrations-after-a-failover.
 //
@@ -15,7 +16,7 @@
 // are not restarted.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{Assessor, State, services::declarations::VersionCause},
 };
 use disco_model::services::{
@@ -41,7 +42,7 @@ impl State {
     /// now. So if a later failover restores an older backup, the service must restart to migrate it
     /// again.
     pub(in crate::logic::state) fn note_completed_update(&mut self, name: &str) {
-        if !self.allows(kinds::FAILOVER_RESTARTS) {
+        if !self.allows(levels::FAILOVER_RESTARTS) {
             return;
         }
         let is_deploy = self.services.get(name).is_some_and(|it| self.has_new_program(it));
@@ -79,7 +80,7 @@ impl State {
     /// Call it after `request_reruns`, because a service that repeats its `update.before` restarts
     /// anyway.
     pub(in crate::logic::state::volumes) fn request_failover_restarts(&mut self, volume: &str) {
-        if !self.allows(kinds::FAILOVER_RESTARTS) {
+        if !self.allows(levels::FAILOVER_RESTARTS) {
             return;
         }
         let backup_ms = self.volume(volume).and_then(|volume| volume.restored_ms).unwrap_or(0);

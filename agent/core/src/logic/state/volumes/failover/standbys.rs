@@ -5,7 +5,8 @@
 //! folder. That node also keeps the images of the volume's services, because their registry may be
 //! unavailable at the time of the loss.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
 // The manual has the rules for users: docs/reference/backups.md#without-a-person.
 //
@@ -20,7 +21,7 @@
 // jobs.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
@@ -84,7 +85,7 @@ impl State {
     /// need.
     fn lacks_image(&self, standby: &StandbyVolume) -> bool {
         let fetched = standby.images.as_deref().unwrap_or_default();
-        self.all_members_support(kinds::STACK_FAILOVER)
+        self.all_members_support(levels::STACK_FAILOVER)
             && self
                 .failover_containers(&standby.name)
                 .flat_map(|(_, container)| container.digests())
@@ -205,7 +206,7 @@ impl State {
         // The cluster normally gathers the standbys of one application's volumes on one node. That
         // could send this one back to a node on which it has failed. So after a failure, pin it to
         // its new node. Releases before `STACK_FAILOVER` lack this flag.
-        let is_pinned = (self.allows(kinds::STACK_FAILOVER) && has_failed).then_some(true);
+        let is_pinned = (self.allows(levels::STACK_FAILOVER) && has_failed).then_some(true);
         let usable_standby = self.take_usable_standby(volume);
 
         let volumes = self.volumes.get_or_insert_default();
@@ -239,7 +240,7 @@ impl State {
     /// is usable, because the old one is dropped as soon as the new one is ready.
     fn take_usable_standby(&mut self, volume: u64) -> Option<StandbyVolume> {
         // Older releases always delete the old standby. Do the same until the cluster is upgraded.
-        let may_keep = self.allows(kinds::STACK_FAILOVER);
+        let may_keep = self.allows(levels::STACK_FAILOVER);
         let mut usable = None;
         for standby in self.take_standbys(volume) {
             let is_usable = standby.snapshot.is_some()

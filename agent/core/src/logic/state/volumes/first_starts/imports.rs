@@ -4,7 +4,7 @@
 //! unfinished import, and guards the data on any other node to which it gets.
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -27,7 +27,7 @@ impl State {
         service_of_one_off(service).is_none()
             && spec.schedule.is_none()
             && !spec.writable_mounts().is_empty()
-            && self.all_members_support(kinds::FIRST_IMPORTS)
+            && self.all_members_support(levels::FIRST_IMPORTS)
     }
 
     /// Returns the value of `TaskOrder::ended_imports`.

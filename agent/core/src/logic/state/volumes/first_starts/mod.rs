@@ -9,7 +9,7 @@
 
 pub(super) mod imports;
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::{ids::NodeId, per_node},
     projects::{
@@ -28,7 +28,7 @@ use disco_model::{
 impl State {
     /// The value of `VolumeRecord::is_new` for a volume that is created without data.
     pub(super) fn new_flag_if_supported(&self) -> Option<bool> {
-        self.allows(kinds::FIRST_STARTS).then_some(true)
+        self.allows(levels::FIRST_STARTS).then_some(true)
     }
 
     /// Returns the numbers of the volumes that the service writes to, and that no task has finished

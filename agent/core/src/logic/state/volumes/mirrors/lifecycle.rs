@@ -3,10 +3,11 @@
 //! A mirror's stage goes from `Starting` (DRBD is being set up) to `Active`, `Ending` and `Off`. A
 //! mirror that cannot start yet, for example without the DRBD kernel module, is `Postponed`.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
 use super::assign_mirror_node;
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::ids::NodeId,
     services::task::TaskRecord,
@@ -84,7 +85,7 @@ impl State {
         let can_mirror = self.check_can_start_mirroring(volume.number).is_ok();
         // Older releases do not know the stage `Postponed`, so there the mirror starts or nothing
         // happens.
-        if !self.allows(kinds::POSTPONED_MIRRORS) {
+        if !self.allows(levels::POSTPONED_MIRRORS) {
             return can_mirror.then_some(MirrorStage::Starting);
         }
 

@@ -2,14 +2,15 @@
 //! node (the *mirror*), which can take over while it is in sync. A `MirrorRecord` tracks this for
 //! one volume.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
 mod checks;
 mod lifecycle;
 mod moves;
 mod transitions;
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     base::ids::NodeId,
     services::{service::ServiceSpec, task::TaskState},
@@ -74,7 +75,7 @@ impl State {
     /// may have damaged either file, so neither may be discarded until they are compared.
     pub(crate) fn needs_mirror_comparison(&self, record: &MirrorRecord) -> bool {
         record.mirror.is_some()
-            && (record.comparison.is_some() || !self.allows(kinds::COMPARED_MIRRORS))
+            && (record.comparison.is_some() || !self.allows(levels::COMPARED_MIRRORS))
     }
 
     /// Whether the node has a mirror that is yet to be proved identical to its volume, and so may
@@ -90,7 +91,7 @@ impl State {
     pub(crate) fn reason_mirror_cannot_change(&self, number: u64) -> &'static str {
         if self.mirror_differs(number) {
             "it differs from its mirror; `disco status` shows how to choose which data to keep"
-        } else if self.allows(kinds::COMPARED_MIRRORS) {
+        } else if self.allows(levels::COMPARED_MIRRORS) {
             "it must first be compared with its mirror; `disco status` shows the progress"
         } else {
             "it must first be compared with its mirror, which starts after you run `disco upgrade \
@@ -115,7 +116,7 @@ impl State {
             self.declared_mirror(name).is_some()
                 && self.volume(name).is_some_and(|volume| self.mirror(volume.number).is_none())
         };
-        self.allows(kinds::POSTPONED_MIRRORS) && spec.stateful_mounts().any(has_pending_mirror)
+        self.allows(levels::POSTPONED_MIRRORS) && spec.stateful_mounts().any(has_pending_mirror)
     }
 
     /// Returns the volumes whose mirror is on `node`, and therefore prevents the node's removal. A

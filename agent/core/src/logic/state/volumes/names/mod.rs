@@ -10,7 +10,7 @@ mod per_node_volumes;
 mod renames;
 
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
@@ -40,7 +40,7 @@ impl State {
         is_rollback: bool,
         declaration: &Declaration,
     ) -> VolumeNames {
-        if !self.allows(kinds::VOLUME_NAMES) {
+        if !self.allows(levels::VOLUME_NAMES) {
             return VolumeNames::new();
         }
         let scope = version.scope();
@@ -104,7 +104,7 @@ impl State {
         declaration: &Declaration,
     ) -> Result<(), String> {
         // The way out, `disco volume create`, needs a finished upgrade too.
-        if !self.allows(kinds::VOLUME_NAMES) {
+        if !self.allows(levels::VOLUME_NAMES) {
             return Ok(());
         }
         self.check_per_node_use(declaration)?;
@@ -142,7 +142,7 @@ impl State {
     /// Returns a message if a deployed service must wait instead of creating the volume `name`,
     /// because its plain name has got data since the deploy.
     fn waits_for_plain_name(&self, name: &str) -> Option<String> {
-        if self.volume(name).is_some() || !self.allows(kinds::VOLUME_NAMES) {
+        if self.volume(name).is_some() || !self.allows(levels::VOLUME_NAMES) {
             return None;
         }
         // Parsing the scope is slow, so first see whether any volume could be the plain name.
@@ -232,14 +232,14 @@ impl State {
     pub(super) fn is_valid_volume_name(&self, name: &str, node: Option<NodeId>) -> bool {
         let node = node.and_then(|node| self.nodes.get(&node));
         let is_of_node = node.is_some_and(|node| per_node::belongs_to(name, &node.name));
-        let is_per_node = is_of_node && self.allows(kinds::DEVICES);
+        let is_per_node = is_of_node && self.allows(levels::DEVICES);
         let plain = if is_per_node { per_node::declared_name(name) } else { name };
         is_name(&ProjectName::from_full_name(plain).short_name(plain))
     }
 
     /// The value of `VolumeRecord::is_named_by_user` for a volume whose name a user has typed.
     pub(super) fn named_flag_if_supported(&self) -> Option<bool> {
-        self.allows(kinds::VOLUME_NAMES).then_some(true)
+        self.allows(levels::VOLUME_NAMES).then_some(true)
     }
 }
 

@@ -7,7 +7,7 @@
 
 use super::invalid_name;
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome, events::bounded},
 };
 use disco_model::{
@@ -161,7 +161,7 @@ impl State {
 
     /// Returns the name under which a rollback finds the volume that an earlier spec calls `name`.
     pub(in crate::logic::state) fn name_in_rollback<'a>(&'a self, name: &'a str) -> &'a str {
-        if self.allows(kinds::VOLUME_NAMES) { self.renamed_to(name).unwrap_or(name) } else { name }
+        if self.allows(levels::VOLUME_NAMES) { self.renamed_to(name).unwrap_or(name) } else { name }
     }
 
     /// Returns the earlier `spec` with the current names of its volumes, for a rollback.

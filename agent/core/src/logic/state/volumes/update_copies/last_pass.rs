@@ -9,7 +9,7 @@
 //! then have that image's changes.
 
 use super::BackupCause;
-use crate::logic::{kinds, state::State};
+use crate::logic::{levels, state::State};
 use disco_model::{
     services::{
         service::{ServiceSpec, service_of_one_off},
@@ -32,7 +32,7 @@ impl State {
         // Such a backup may consist of a dump, which only a running task can renew.
         let options = self.volume_backup_options(volume);
         let may_be_dump = !options.pre_backup_command.is_empty() && !options.skip.is_empty();
-        if !self.allows(kinds::LAST_PASSES)
+        if !self.allows(levels::LAST_PASSES)
             || starts_first
             || may_be_dump
             || spec.schedule.is_some()

@@ -7,7 +7,7 @@
 
 use super::UpdateBackupPlan;
 use crate::logic::{
-    kinds,
+    levels,
     state::{
         State,
         volumes::{backup_schedule::reachable, copies::BackupCause},
@@ -84,7 +84,7 @@ impl State {
     ) -> BTreeSet<&'a str> {
         let has_migration_command = spec.migration_command.is_some();
         let can_be_job = spec.restart.policy != RestartPolicy::Always;
-        if !self.allows(kinds::LINKED_BACKUPS)
+        if !self.allows(levels::LINKED_BACKUPS)
             || service_of_one_off(name).is_some()
             || !(has_migration_command || can_be_job)
         {

@@ -7,7 +7,8 @@
 //! update goes ahead, because it may be the repair that the service needs. A lost node is no failure:
 //! the backup is postponed, and the update waits for it.
 //!
-//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+//! `state.allows(levels::X)` is true once the whole cluster is upgraded to a release with feature
+//! X.
 
 // The manual has the rules for users: docs/reference/backups.md#before-an-update.
 
@@ -19,7 +20,7 @@ pub(crate) use in_turn::TurnBackup;
 
 use super::copies::BackupCause;
 use crate::logic::{
-    kinds,
+    levels,
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
@@ -103,7 +104,7 @@ impl State {
         let mut plans = Vec::new();
         // A one-off command runs as a temporary service, and is not an update.
         let is_one_off_task = service_of_one_off(name).is_some();
-        if !self.allows(kinds::UPDATE_COPIES) || is_one_off_task {
+        if !self.allows(levels::UPDATE_COPIES) || is_one_off_task {
             return plans;
         }
         let Some(container) = spec.container.as_ref() else { return plans };
@@ -113,7 +114,7 @@ impl State {
         // special registry name. Its first start needs no backup: the same image has written the
         // data, Docker keeps the original, and waiting would prolong the downtime.
         let is_from_docker = container.image.name.starts_with(FROM_DOCKER_REGISTRY);
-        if service.is_none() && is_from_docker && self.allows(kinds::FROM_DOCKER) {
+        if service.is_none() && is_from_docker && self.allows(levels::FROM_DOCKER) {
             return plans;
         }
 
@@ -157,7 +158,7 @@ impl State {
 
     /// Scheduled services have a planner of their own, which resumes no update.
     fn may_postpone_backups(&self, spec: &ServiceSpec) -> bool {
-        self.allows(kinds::LATE_UPDATES) && spec.schedule.is_none()
+        self.allows(levels::LATE_UPDATES) && spec.schedule.is_none()
     }
 
     /// Whether one of the service's postponed backups can be planned again.
@@ -189,7 +190,7 @@ impl State {
         // that have written to it. Until the cluster is upgraded to the release with this rule,
         // answer no.
         let Some(service) = self.services.get(name) else {
-            return self.allows(kinds::FEWER_INTERRUPTIONS)
+            return self.allows(levels::FEWER_INTERRUPTIONS)
                 && self.is_newest_writer(name, spec, volume);
         };
 
@@ -406,7 +407,7 @@ impl State {
     /// Resumes the stopped rollbacks of the services that use `volume`, after its data was
     /// replaced. The old data may have been why they failed.
     pub(super) fn resume_stopped_rollbacks(&mut self, volume: &str) {
-        if !self.allows(kinds::UPDATE_COPIES) {
+        if !self.allows(levels::UPDATE_COPIES) {
             return;
         }
         for service in self.services.values_mut() {

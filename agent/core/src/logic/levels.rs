@@ -1,9 +1,9 @@
-//! What each kind of command has introduced. `State::allows` takes one of these names.
+//! What each feature level has introduced. `State::allows` takes one of these names.
 //!
 //! All members must compute the same state, so a new rule applies only once the cluster has
-//! finished its upgrade to the rule's kind. Release 69c97c8 knows the kinds up to 5, f15b0fb3 those
-//! up to 7, 4d8bea39 those up to 8, 88f832cc those up to 9, 5608299a those up to 10, d30103e3 those
-//! up to 11, 0.2.0 those up to 12, and 0.3.0 those up to 13.
+//! finished its upgrade to the rule's feature level. Release 69c97c8 has level 5, f15b0fb3 has 7,
+//! 4d8bea39 has 8, 88f832cc has 9, 5608299a has 10, d30103e3 has 11, 0.2.0 has 12, and 0.3.0 has
+//! 13.
 
 /// The state stores the public keys of tokens, and a node proves that it has its token instead of
 /// sending it.
@@ -135,7 +135,8 @@ pub(crate) const DECLARED_SIGTERM: u32 = 10;
 pub(crate) const CONDITIONS: u32 = 10;
 /// No service stops for a mirror until two nodes have loaded the module.
 pub(crate) const POSTPONED_MIRRORS: u32 = 10;
-/// The mirrors of earlier kinds are compared once, because a power cut may have left zeros in them.
+/// The mirrors of lower feature levels are compared once, because a power cut may have left zeros
+/// in them.
 pub(crate) const COMPARED_MIRRORS: u32 = 10;
 /// The cluster's place of backups is the default of its projects, and folders get the cluster
 /// backup too. A volume backup in a bucket is read back less often, and counts even if that fails.
@@ -259,7 +260,7 @@ pub(crate) const LAST_PASSES: u32 = 14;
 pub(crate) const LINKED_BACKUPS: u32 = 14;
 /// Tasks report writes to a file that they share without a volume, and an edit that one node holds
 /// back stays recorded while other nodes have applied it.
-pub(crate) const SHARED_FILES: u32 = disco_model::volumes::local_files::SHARED_FILES_KIND;
+pub(crate) const SHARED_FILES: u32 = disco_model::volumes::local_files::SHARED_FILES_LEVEL;
 /// A Compose name finds a volume that a user has named, a rollback follows renames, and a deploy is
 /// refused if a service would not find its data.
 pub(crate) const VOLUME_NAMES: u32 = 14;

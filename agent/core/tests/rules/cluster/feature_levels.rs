@@ -2,55 +2,55 @@
 //! its build cannot read the log.
 
 use crate::support::plan::{LOST, NOW, Play, READY, play};
-use disco_core::logic::plan::{Decision, common_log_version, log_version_to_allow, users_note};
+use disco_core::logic::plan::{Decision, common_feature_level, feature_level_to_allow, users_note};
 use disco_model::{
     base::ids::NodeId,
     cluster::node::TaskUsers,
-    command::{Command, KINDS_BEFORE_CEILING, KINDS_KNOWN},
+    command::{Command, FEATURE_LEVEL_IMPLICIT, FEATURE_LEVEL_MAX},
 };
 
 const HOUR: u64 = 3_600_000;
 
 /// Makes the cluster look as if an earlier release had created it. The leader has known for
-/// `for_ms` which kinds each node's build supports.
+/// `for_ms` which feature level each node's build supports.
 fn upgraded(mut play: Play, for_ms: u64) -> Play {
-    play.state.kinds_allowed = None;
-    play.state.kinds_in_use = KINDS_BEFORE_CEILING;
+    play.state.feature_level = None;
+    play.state.feature_level_in_use = FEATURE_LEVEL_IMPLICIT;
     play.now.mono = NOW.mono + for_ms;
-    play.observed.watch_kinds(common_log_version(&play.state, &play.group), NOW.mono);
+    play.observed.watch_feature_level(common_feature_level(&play.state, &play.group), NOW.mono);
     play.state.nodes.keys().for_each(|node| play.observed.hear(*node, NOW.mono + for_ms));
     play
 }
 
 fn raises(play: &Play) -> bool {
-    play.decide().contains(&Decision::Propose(Command::KindsAllow(KINDS_KNOWN)))
+    play.decide().contains(&Decision::Propose(Command::FeatureLevelRaise(FEATURE_LEVEL_MAX)))
 }
 
 #[test]
-fn new_command_kinds_are_allowed_an_hour_after_the_last_node_was_upgraded() {
+fn the_feature_level_rises_an_hour_after_the_last_node_was_upgraded() {
     let three =
         || play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3))], &[1, 2, 3], &[]);
     assert!(!raises(&upgraded(three(), HOUR - 1)));
     assert!(raises(&upgraded(three(), HOUR)));
 
     let mut one_is_old = three();
-    one_is_old.state.nodes.get_mut(&NodeId(3)).expect("the node exists").newest_known_kind =
-        KINDS_BEFORE_CEILING;
+    one_is_old.state.nodes.get_mut(&NodeId(3)).expect("the node exists").feature_level =
+        FEATURE_LEVEL_IMPLICIT;
     let one_is_old = upgraded(one_is_old, 10 * HOUR);
     assert!(!raises(&one_is_old), "node 3 would be unable to read the log");
     let why = one_is_old
-        .with_plan_input(log_version_to_allow)
+        .with_plan_input(feature_level_to_allow)
         .expect_err("a person cannot finish the upgrade either");
     assert!(why.contains("n3"), "{why}");
 }
 
 #[test]
-fn an_absent_node_delays_new_command_kinds_only_while_it_has_a_seat() {
+fn an_absent_node_delays_the_new_feature_level_only_while_it_has_a_seat() {
     for (voters, expected) in [(vec![1, 2, 3], false), (vec![1], true)] {
         let mut play =
             play(&[(1, READY, Some(1)), (2, READY, None), (3, LOST, Some(3))], &voters, &[]);
-        play.state.nodes.get_mut(&NodeId(3)).expect("the node exists").newest_known_kind =
-            KINDS_BEFORE_CEILING;
+        play.state.nodes.get_mut(&NodeId(3)).expect("the node exists").feature_level =
+            FEATURE_LEVEL_IMPLICIT;
         assert_eq!(raises(&upgraded(play, HOUR)), expected, "voters {voters:?}");
     }
 }
@@ -58,8 +58,8 @@ fn an_absent_node_delays_new_command_kinds_only_while_it_has_a_seat() {
 #[test]
 fn a_node_that_cannot_read_the_log_gets_no_seat() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, None), (3, READY, None)], &[1], &[]);
-    play.state.nodes.get_mut(&NodeId(3)).expect("the node exists").newest_known_kind =
-        KINDS_BEFORE_CEILING;
+    play.state.nodes.get_mut(&NodeId(3)).expect("the node exists").feature_level =
+        FEATURE_LEVEL_IMPLICIT;
     let decisions = play.decide();
     assert!(
         decisions.contains(&Decision::Propose(Command::MemberAssign(NodeId(2)))),
