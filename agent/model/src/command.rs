@@ -12,7 +12,7 @@ use super::{
         ids::{NodeId, OperationId, RequestId},
     },
     cluster::{
-        admin::{CertificateRequester, PublicKey},
+        admin::{AdminScope, CertificateRequester, PublicKey},
         authority::{CertificateStatus, RotationStage},
         node::{MachineBoot, NodeState, Role},
         notice::PostedProblems,
@@ -23,7 +23,6 @@ use super::{
     network::{certificate::CertificateChange, ingress::VisitorProblem},
     projects::{
         builds::{Architectures, BuildOrder},
-        project,
         project::ProjectName,
         script::Declaration,
     },
@@ -34,7 +33,7 @@ use super::{
         service_record::{LateStep, Rollout},
         task::{TaskNumber, TaskReport},
     },
-    topic::CommandTopic,
+    topic::{CommandTopic, Properties},
     volumes::volume::VolumeChange,
 };
 pub use super::{cluster::joiner::JoiningNode, projects::change::ProjectChange};
@@ -610,7 +609,7 @@ pub enum Command {
         by: CertificateRequester,
         /// What the certificate allows (feature level 8).
         #[n(3)]
-        scope: Option<super::cluster::admin::AdminScope>,
+        scope: Option<AdminScope>,
     },
     /// Revokes either a listed administrator (by name) or a certificate that was never listed (by
     /// id).
@@ -678,290 +677,147 @@ pub enum Command {
 }
 
 impl Command {
-    /// The command's topic, which decides who may request the command. The `match` has no catch-all
-    /// arm, so the code fails to compile until a new command gets a topic here.
+    /// The command's topic, which decides who may request the command.
     pub fn topic(&self) -> CommandTopic {
-        use self::Command::*;
-        match self {
-            Project { project, change } => change.topic(project.clone()),
-            KvSet { .. } | KvDelete(_) => CommandTopic::Keys(project::ProjectName::FIRST),
-            ModulesPut(_) | ModulesRollback => CommandTopic::Modules(project::ProjectName::FIRST),
-            Declare { .. } => CommandTopic::Declaration(project::ProjectName::FIRST),
-            ServiceSet { name, .. } => CommandTopic::Service(owner(name)),
-            ServiceScale { name, .. }
-            | ServiceRestartOn { name, .. }
-            | ServiceRestart(name)
-            | ServiceRollback(name)
-            | ServiceRemove(name) => CommandTopic::ServiceOperation(owner(name)),
-            ServiceImage { service: name, .. } | ServiceRun(name) => {
-                CommandTopic::ServiceOperation(owner(name))
-            }
-            Scale(_) => CommandTopic::NodeCount,
-            DeviceRelease { .. } => CommandTopic::Cluster,
-            DeviceProgram { .. } => CommandTopic::Leader,
-            ScaleToReplace { .. } => CommandTopic::Cluster,
-            BuildStart(_) | PathAbandon { .. } | NodeSet { .. } => CommandTopic::Cluster,
-            NodeArchitecture { .. }
-            | NodeHostname { .. }
-            | NodeShutdown { .. }
-            | NodeBoot { .. }
-            | ServiceRerun(_)
-            | NodePaths { .. }
-            | FolderSizes { .. }
-            | NodeOffer { .. }
-            | NodeDocker { .. }
-            | NodeRoom { .. }
-            | NodeMemoryKills { .. }
-            | ServiceStopFirst { .. }
-            | ServiceLateUpdate { .. }
-            | NodePortInUse { .. }
-            | Load(_) => CommandTopic::Leader,
-            Configure(_)
-            | TokenRevoke(_)
-            | InstanceSet { .. }
-            | Destroy
-            | CaAdvance { .. }
-            | StateCheck => CommandTopic::Cluster,
-            Fleet(_) => CommandTopic::Cluster,
-            DeviceReturn { .. } => CommandTopic::Leader,
-            Volume(change) => change.topic(),
-            InstanceEnd { .. }
-            | Piece { .. }
-            | NodeDiffered { .. }
-            | NodeVisitors { .. }
-            | ServiceMigrate(_) => CommandTopic::Leader,
-            AdminIssue { .. } | AdminRevoke { .. } | ImageSet { .. } | ImageRemove(_) => {
-                CommandTopic::Cluster
-            }
-            // Clients cannot request these commands directly. They send another `Op`, from which
-            // the leader makes the command.
-            TokenCreate { .. }
-            | NodeRemove(_)
-            | NodeDrain { .. }
-            | NodePrefer { .. }
-            | CaIntroduce(_)
-            | Batch(_)
-            | FeatureLevelRaise(_) => CommandTopic::Leader,
-            Join { .. }
-            | NodeUpdate { .. }
-            | NodeState { .. }
-            | MemberAssign(_)
-            | MemberClear(_)
-            | Launch { .. } => CommandTopic::Leader,
-            InstanceSeen { .. }
-            | Leading(_)
-            | ScriptError(_)
-            | ScriptLed(_)
-            | TaskPlace { .. }
-            | TaskStop(_) => CommandTopic::Leader,
-            ServiceDue { .. }
-            | NodeDescribe { .. }
-            | Noticed(_)
-            | Certificate(_)
-            | ClockSetBack(_)
-            | ClientsForget(_) => CommandTopic::Leader,
-            TaskForget(_)
-            | TaskSeen { .. }
-            | RolloutEnded { .. }
-            | MinNodes { .. }
-            | NodeCertificateStatus { .. }
-            | DnsName { .. } => CommandTopic::Leader,
-        }
+        self.properties().topic
     }
 
     /// Returns whether the command can add data from users or scripts, such as keys or services, to
     /// the replicated state. The leader checks that there is space left before it proposes such a
     /// command.
     pub fn adds(&self) -> bool {
-        use self::Command::*;
-        match self {
-            KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } => true,
-            Configure(change) => change.launch.is_some(),
-            BuildStart(_)
-            | NodeArchitecture { .. }
-            | NodeHostname { .. }
-            | NodeShutdown { .. }
-            | NodeBoot { .. }
-            | ServiceRerun(_)
-            | NodePaths { .. }
-            | FolderSizes { .. }
-            | NodeOffer { .. }
-            | NodeDocker { .. }
-            | NodeRoom { .. }
-            | NodeMemoryKills { .. }
-            | ServiceStopFirst { .. }
-            | ServiceLateUpdate { .. }
-            | NodePortInUse { .. }
-            | Load(_) => false,
-            Project { change, .. } => change.adds(),
-            DeviceRelease { .. } | DeviceProgram { .. } => false,
-            Batch(commands) => commands.iter().any(Command::adds),
-            // A piece is a part of a large command, which the leader has checked as a whole.
-            Piece { .. } => false,
-            Fleet(_) | DeviceReturn { .. } => false,
-            NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => false,
-            Scale(_)
-            | ScaleToReplace { .. }
-            | KvDelete(_)
-            | TokenCreate { .. }
-            | TokenRevoke(_)
-            | PathAbandon { .. }
-            | NodeRemove(_)
-            | InstanceSet { .. }
-            | Destroy => false,
-            Join { .. }
-            | NodeUpdate { .. }
-            | NodeState { .. }
-            | MemberAssign(_)
-            | MemberClear(_)
-            | Launch { .. } => false,
-            InstanceSeen { .. }
-            | Leading(_)
-            | ModulesRollback
-            | ScriptError(_)
-            | ScriptLed(_)
-            | ServiceScale { .. } => false,
-            ServiceRestart(_)
-            | ServiceRestartOn { .. }
-            | ServiceRollback(_)
-            | ServiceRemove(_)
-            | NodeDrain { .. }
-            | TaskPlace { .. }
-            | TaskStop(_) => false,
-            TaskForget(_)
-            | TaskSeen { .. }
-            | RolloutEnded { .. }
-            | NodePrefer { .. }
-            | MinNodes { .. }
-            | CaIntroduce(_) => false,
-            CaAdvance { .. }
-            | NodeCertificateStatus { .. }
-            | FeatureLevelRaise(_)
-            | StateCheck
-            | ClockSetBack(_)
-            | ClientsForget(_) => false,
-            InstanceEnd { .. }
-            | AdminIssue { .. }
-            | AdminRevoke { .. }
-            | Volume(_)
-            | Noticed(_)
-            | Certificate(_)
-            | DnsName { .. } => false,
-            ImageSet { .. }
-            | ImageRemove(_)
-            | ServiceImage { .. }
-            | ServiceDue { .. }
-            | ServiceRun(_)
-            | NodeSet { .. }
-            | NodeDescribe { .. } => false,
-        }
+        self.properties().adds
     }
 
-    /// Returns the feature level that a build must understand to apply it. During an upgrade, this
-    /// keeps commands that older nodes cannot read out of the log.
-    ///
-    /// A command that uses a field from a later release has that release's feature level, so arms
-    /// with a guard come before the command's general arm. There is no catch-all arm, so that a new
-    /// command does not compile until it has a feature level.
+    /// Returns the feature level that a build must have to apply the command. During an upgrade,
+    /// this keeps commands that older nodes cannot read out of the log.
     pub fn feature_level(&self) -> u32 {
+        self.properties().level
+    }
+
+    /// The table of all commands. It has no catch-all arm, so that a new command does not compile
+    /// until it is listed.
+    ///
+    /// A command that uses a field from a later release has that release's feature level, so the
+    /// arms for such fields come before the command's general arm.
+    fn properties(&self) -> Properties {
         use self::Command::*;
+        let (new, admin, leader) = (Properties::new, Properties::admin, Properties::leader);
+        let first = || ProjectName::FIRST;
+        let operation = |name: &str, level| new(CommandTopic::ServiceOperation(owner(name)), level);
         match self {
-            Configure(change) => change.feature_level(),
-            NodeSet { .. } => 14,
-            NodeBoot { .. } => 13,
-            DeviceRelease { .. } | DeviceProgram { .. } => 14,
-            NodeShutdown { .. } | ServiceRerun(_) => 12,
-            NodeHostname { .. } | NodePaths { .. } | FolderSizes { .. } | PathAbandon { .. } => 11,
-            NodeOffer { offer, .. } if offer.mirrors.is_some() => 9,
-            BuildStart(order) => {
-                order.options.as_ref().map_or(8, |options| options.feature_level())
+            Project { project, change } => change.properties(project.clone()),
+            Volume(change) => change.properties(),
+            Batch(commands) => {
+                let mut batch = leader(10);
+                for part in commands.iter().map(Command::properties) {
+                    batch.level = batch.level.max(part.level);
+                    batch.adds |= part.adds;
+                }
+                batch
             }
-            NodeArchitecture { .. }
-            | NodeOffer { .. }
-            | NodeDocker { .. }
-            | ImageSet { architectures: Some(_), .. } => 8,
-            Launch { parameters, .. } if !parameters.is_empty() => 4,
-            AdminIssue { scope: Some(_), .. } => super::cluster::admin::AdminScope::FEATURE_LEVEL,
-            TokenCreate { role: Role::Device, .. } => 14,
-            Fleet(_) | DeviceReturn { .. } => 14,
-            TokenCreate { labels: Some(_), .. }
-            | TokenCreate { key: Some(_), .. }
-            | AdminIssue { .. } => 6,
-            ScaleToReplace { .. } => 13,
-            Scale(_)
-            | KvSet { .. }
-            | KvDelete(_)
-            | TokenCreate { .. }
-            | TokenRevoke(_)
-            | NodeRemove(_) => 1,
-            InstanceSet { .. }
-            | Destroy
-            | Join { .. }
-            | NodeUpdate { .. }
-            | NodeState { .. }
-            | MemberAssign(_) => 1,
-            MemberClear(_) | Launch { .. } | InstanceSeen { .. } | Leading(_) => 1,
-            Declare { declaration, .. } => declaration.feature_level(),
-            ServiceSet { spec, .. } => spec.feature_level(),
-            Project { change, .. } => change.feature_level(),
-            ModulesPut(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) => 2,
-            ServiceScale { .. }
-            | ServiceRestart(_)
-            | ServiceRollback(_)
-            | ServiceRemove(_)
-            | NodeDrain { .. } => 2,
-            TaskSeen { tasks, .. } if tasks.iter().any(TaskReport::lacks_data) => 14,
-            TaskSeen { tasks, .. } if tasks.iter().any(TaskReport::has_server_error) => 14,
-            TaskSeen { tasks, .. } if tasks.iter().any(|task| task.baseline.is_some()) => 14,
-            TaskSeen { tasks, .. } if tasks.iter().any(|task| task.has_answered.is_some()) => 14,
-            TaskSeen { tasks, .. } if tasks.iter().any(|task| task.imports.is_some()) => 14,
-            TaskSeen { tasks, .. } if tasks.iter().any(|task| task.written_file.is_some()) => 14,
-            TaskSeen { tasks, .. } if tasks.iter().any(|task| task.is_long_running.is_some()) => 14,
-            TaskSeen { tasks, .. } if tasks.iter().any(|task| task.first_start.is_some()) => 13,
-            TaskSeen { tasks, .. }
-                if tasks
-                    .iter()
-                    .flat_map(|task| task.held_files.iter().flatten())
-                    .any(|held_files| held_files.restart_limit.is_some()) =>
-            {
-                13
+
+            // The first project.
+            KvSet { .. } => new(CommandTopic::Keys(first()), 1).adding(),
+            KvDelete(_) => new(CommandTopic::Keys(first()), 1),
+            ModulesPut(_) => new(CommandTopic::Modules(first()), 2).adding(),
+            ModulesRollback => new(CommandTopic::Modules(first()), 2),
+            Declare { declaration, .. } => {
+                new(CommandTopic::Declaration(first()), declaration.feature_level()).adding()
             }
-            TaskSeen { tasks, .. }
-                if tasks.iter().any(|task| {
-                    task.held_files.is_some() || task.note.is_some() || task.attachment.is_some()
-                }) =>
-            {
-                8
+
+            // The services of any project.
+            ServiceSet { name, spec } => {
+                new(CommandTopic::Service(owner(name)), spec.feature_level()).adding()
             }
-            TaskSeen { tasks, .. } if tasks.iter().any(|task| task.has_new_fields()) => 7,
-            TaskPlace { .. }
-            | TaskStop(_)
-            | TaskForget(_)
-            | TaskSeen { .. }
-            | RolloutEnded { .. } => 2,
-            Piece { .. } => 8,
-            Batch(commands) => commands.iter().map(Command::feature_level).fold(10, u32::max),
-            NodeRoom { .. } | NodePortInUse { .. } => 9,
-            NodeMemoryKills { .. } | ServiceStopFirst { .. } => 11,
-            ServiceLateUpdate { .. } | ServiceRestartOn { .. } => 14,
-            Volume(change) => change.feature_level(),
-            ImageSet { .. } | ImageRemove(_) | ServiceImage { .. } | ServiceRun(_) => 7,
-            Certificate(CertificateChange::Failed { demanded_ms: Some(_), .. }) => 14,
-            ServiceDue { .. }
-            | NodeDescribe { .. }
-            | Noticed(_)
-            | Certificate(_)
-            | DnsName { .. } => 7,
-            NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) | Load(_) => 8,
-            NodePrefer { .. } | MinNodes { .. } => 3,
-            CaIntroduce(_) | CaAdvance { .. } | NodeCertificateStatus { .. } => 5,
-            FeatureLevelRaise(_)
-            | StateCheck
-            | ClockSetBack(_)
-            | ClientsForget(_)
-            | InstanceEnd { .. }
-            | AdminRevoke { .. } => 6,
+            ServiceScale { name, .. }
+            | ServiceRestart(name)
+            | ServiceRollback(name)
+            | ServiceRemove(name) => operation(name, 2),
+            ServiceImage { service: name, .. } | ServiceRun(name) => operation(name, 7),
+            ServiceRestartOn { name, .. } => operation(name, 14),
+
+            // The whole cluster.
+            Scale(_) => new(CommandTopic::NodeCount, 1),
+            Configure(change) if change.launch.is_some() => admin(change.feature_level()).adding(),
+            Configure(change) => admin(change.feature_level()),
+            TokenRevoke(_) | InstanceSet { .. } | Destroy => admin(1),
+            CaAdvance { .. } => admin(5),
+            AdminIssue { scope: Some(_), .. } => admin(AdminScope::FEATURE_LEVEL),
+            AdminIssue { .. } | AdminRevoke { .. } | StateCheck => admin(6),
+            ImageSet { architectures: Some(_), .. } => admin(8),
+            ImageSet { .. } | ImageRemove(_) => admin(7),
+            BuildStart(order) => admin(order.options.as_ref().map_or(8, |it| it.feature_level())),
+            PathAbandon { .. } => admin(11),
+            ScaleToReplace { .. } => admin(13),
+            NodeSet { .. } | DeviceRelease { .. } | Fleet(_) => admin(14),
+
+            // Clients cannot request these commands directly. They send another `WriteOp`, from
+            // which the leader makes the command.
+            TokenCreate { role: Role::Device, .. } => leader(14),
+            TokenCreate { labels: Some(_), .. } | TokenCreate { key: Some(_), .. } => leader(6),
+            TokenCreate { .. } | NodeRemove(_) => leader(1),
+            NodeDrain { .. } => leader(2),
+            NodePrefer { .. } => leader(3),
+            CaIntroduce(_) => leader(5),
+            FeatureLevelRaise(_) => leader(6),
+
+            // What nodes report.
+            Join { .. } | NodeUpdate { .. } => leader(1),
+            TaskSeen { tasks, .. } => leader(tasks.iter().map(level_of_report).fold(2, u32::max)),
+            NodeCertificateStatus { .. } => leader(5),
+            NodeDescribe { .. } => leader(7),
+            NodeOffer { offer, .. } if offer.mirrors.is_some() => leader(9),
+            NodeOffer { .. } | NodeArchitecture { .. } | NodeDocker { .. } => leader(8),
+            NodeDiffered { .. } | NodeVisitors { .. } => leader(8),
+            NodeRoom { .. } | NodePortInUse { .. } => leader(9),
+            NodeHostname { .. } | NodeMemoryKills { .. } => leader(11),
+            NodePaths { .. } | FolderSizes { .. } => leader(11),
+            NodeShutdown { .. } => leader(12),
+            NodeBoot { .. } => leader(13),
+            DeviceProgram { .. } | DeviceReturn { .. } => leader(14),
+
+            // What the leader decides or finds.
+            NodeState { .. } | MemberAssign(_) | MemberClear(_) | Leading(_) => leader(1),
+            Launch { parameters, .. } if !parameters.is_empty() => leader(4),
+            Launch { .. } | InstanceSeen { .. } => leader(1),
+            ScriptError(_) | ScriptLed(_) => leader(2),
+            TaskPlace { .. } | TaskStop(_) | TaskForget(_) | RolloutEnded { .. } => leader(2),
+            MinNodes { .. } => leader(3),
+            InstanceEnd { .. } | ClockSetBack(_) | ClientsForget(_) => leader(6),
+            Certificate(CertificateChange::Failed { demanded_ms: Some(_), .. }) => leader(14),
+            Certificate(_) | DnsName { .. } | ServiceDue { .. } | Noticed(_) => leader(7),
+            ServiceMigrate(_) | Load(_) => leader(8),
+            ServiceStopFirst { .. } => leader(11),
+            ServiceRerun(_) => leader(12),
+            ServiceLateUpdate { .. } => leader(14),
+            // A piece is a part of a large command, whose size the leader has checked as a whole.
+            Piece { .. } => leader(8),
         }
+    }
+}
+
+/// Returns the feature level of the newest field that a task's report uses.
+fn level_of_report(task: &TaskReport) -> u32 {
+    if task.lacks_data()
+        || task.has_server_error()
+        || task.baseline.is_some()
+        || task.has_answered.is_some()
+        || task.imports.is_some()
+        || task.written_file.is_some()
+        || task.is_long_running.is_some()
+    {
+        14
+    } else if task.first_start.is_some()
+        || task.held_files.iter().flatten().any(|files| files.restart_limit.is_some())
+    {
+        13
+    } else if task.held_files.is_some() || task.note.is_some() || task.attachment.is_some() {
+        8
+    } else if task.has_new_fields() {
+        7
+    } else {
+        2
     }
 }
 

@@ -1,5 +1,5 @@
-//! The topic of a command. It decides which clients may request the command, and what the leader
-//! does once the command is applied.
+//! The topic of a command, and its other properties. The topic decides which clients may request
+//! the command, and what the leader does once the command is applied.
 
 use super::projects::project::ProjectName;
 
@@ -25,4 +25,33 @@ pub enum CommandTopic {
     /// Commands that only the leader may propose. A client's request with such a command is
     /// refused.
     Leader,
+}
+
+/// The answers to `Command::topic`, `Command::feature_level` and `Command::adds`.
+pub(crate) struct Properties {
+    pub(crate) topic: CommandTopic,
+    pub(crate) level: u32,
+    pub(crate) adds: bool,
+}
+
+impl Properties {
+    /// A command that needs the feature level `level`, and adds no data.
+    pub(crate) fn new(topic: CommandTopic, level: u32) -> Properties {
+        Properties { topic, level, adds: false }
+    }
+
+    /// A command that only administrators may request.
+    pub(crate) fn admin(level: u32) -> Properties {
+        Properties::new(CommandTopic::Cluster, level)
+    }
+
+    /// A command that only the leader may propose.
+    pub(crate) fn leader(level: u32) -> Properties {
+        Properties::new(CommandTopic::Leader, level)
+    }
+
+    /// Marks the command as one that can add data from users or scripts.
+    pub(crate) fn adding(self) -> Properties {
+        Properties { adds: true, ..self }
+    }
 }

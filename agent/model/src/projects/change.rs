@@ -11,7 +11,10 @@ use super::{
     script::Declaration,
     version::ProjectVersion,
 };
-use crate::{services::service::ServiceSpec, topic::CommandTopic};
+use crate::{
+    services::service::ServiceSpec,
+    topic::{CommandTopic, Properties},
+};
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode, bytes::ByteVec};
 
@@ -194,160 +197,80 @@ pub struct LinkTarget {
 }
 
 impl ProjectChange {
-    /// Returns the category of this change to `project`, which decides who may request it.
-    pub(crate) fn topic(&self, project: ProjectName) -> CommandTopic {
+    /// The part of `Command::properties` for a change to `project`. No change has a feature level
+    /// below 6, which introduced projects.
+    pub(crate) fn properties(&self, project: ProjectName) -> Properties {
         use self::ProjectChange::*;
+        use super::deploy::DeployReport::{Branches, DatedBranches};
+        use CommandTopic::{Keys, Modules, Service};
+        let (new, admin, leader) = (Properties::new, Properties::admin, Properties::leader);
         match self {
             // Administrators and the project's script (cluster.js) may write to its key-value
             // store.
-            KvSet { .. } | KvDelete(_) => CommandTopic::Keys(project),
+            KvSet { .. } => new(Keys(project), 6).adding(),
+            KvDelete(_) => new(Keys(project), 6),
 
             // Administrators, and clients with a certificate for deploying this project, may
             // deploy. They may upload modules, and roll back to an earlier version (`ReturnTo`, or
             // `PlannedReturn` after a dry run). They may also retry ports that were in use and
             // failed certificate orders, and report the result of a deploy from git.
-            ModulesPut(_)
-            | ModulesRollback
-            | ReturnTo(_)
-            | PlannedReturn { .. }
-            | PortsRetry
-            | CertificatesRetry
-            | DeployReport(_) => CommandTopic::Modules(project),
+            ModulesPut(_) => new(Modules(project), 6).adding(),
+            ModulesRollback => new(Modules(project), 6),
+            ReturnTo(_) => new(Modules(project), 8),
+            PlannedReturn { .. } => new(Modules(project), 11),
+            PortsRetry => new(Modules(project), 9),
+            CertificatesRetry => new(Modules(project), 14),
+            DeployReport(DatedBranches(..)) => new(Modules(project), 10),
+            DeployReport(Branches(_)) => new(Modules(project), 9),
+            DeployReport(_) => new(Modules(project), 8),
 
             // Only the project's script may change a service's declaration, or reject its update.
-            ServiceSet { .. } | ServiceReject(_) => CommandTopic::Service(project),
+            ServiceSet { spec, .. } => new(Service(project), spec.feature_level().max(6)).adding(),
+            ServiceReject(_) => new(Service(project), 11),
 
             // Only administrators may request these operations on services, secrets and the
             // project.
-            ServicesAccept(_)
-            | ImagesPulled(_)
-            | StopTimeout { .. }
-            | ServicesStop(_)
-            | ServicesStart(_)
-            | ServicesRemove(_)
-            | ServicesRecreate(_)
-            | Remove
-            | SecretRemove(_)
-            | SecretsRollback(_)
-            | Links { .. } => CommandTopic::Cluster,
+            Remove => admin(6),
+            SecretRemove(_) => admin(7),
+            Links { .. } => admin(7).adding(),
+            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) => admin(8),
+            ServicesRecreate(_) | SecretsRollback(_) => admin(9),
+            ServicesAccept(_) | StopTimeout { .. } => admin(10),
+            ImagesPulled(_) => admin(10).adding(),
             // A request to deploy a certain git commit. Only administrators may make it. Otherwise
             // a script could choose an unreviewed commit, such as one from a pull request.
-            DeployWish(_) => CommandTopic::Cluster,
+            DeployWish(_) => admin(8),
 
-            // The leader records what the project's script has declared.
-            Declare { .. } => CommandTopic::Declaration(project),
             // Only the leader issues the certificate with which a task deploys from git
             // (`DeployPass`), and updates the preview deployments of branches.
-            DeployPass(_) | PreviewsDue => CommandTopic::Leader,
+            DeployPass(_) => leader(8),
+            PreviewsDue => leader(9),
 
             // Only the leader runs the script, so only the leader records the results. `ScriptLed`
             // says that the script's `leader()` hook has completed.
-            ScriptError(_) | ScriptLed(_) | Hooks(_) | SecretsGenerated(_) => CommandTopic::Leader,
+            Declare { declaration, .. } => {
+                new(CommandTopic::Declaration(project), declaration.feature_level().max(6)).adding()
+            }
+            ScriptError(_) | ScriptLed(_) => leader(6),
+            SecretsGenerated(_) => leader(9).adding(),
+            Hooks(_) => leader(11),
 
             // The leader builds these from a client's request, for example by encrypting its
             // secrets. `LimitedReturn` is a rollback within a deploy certificate's permissions.
-            SecretSet { .. }
-            | SecretsSet(_)
-            | SecretsSetWithoutMigrations(_)
-            | Apply(_)
-            | LimitedReturn { .. }
-            | Run(_) => CommandTopic::Leader,
-        }
-    }
-
-    /// Returns the lowest feature level that can express this change. A node must support that
-    /// level to apply it.
-    ///
-    /// The `match` is a table of the version in which each variant was added. If a change uses an
-    /// optional field that was added later, that field's version counts. Nothing is older than
-    /// version 6, which introduced projects.
-    pub(crate) fn feature_level(&self) -> u32 {
-        use self::ProjectChange::*;
-        match self {
-            // These depend on the options that the services use.
-            Declare { declaration, .. } => declaration.feature_level().max(6),
-            ServiceSet { spec, .. } => spec.feature_level().max(6),
-            // The key-value store, the modules, the project's removal, and the script's outcome: an
-            // error, or the completion of its `leader()` hook (`ScriptLed`).
-            KvSet { .. }
-            | KvDelete(_)
-            | ModulesPut(_)
-            | ModulesRollback
-            | ScriptError(_)
-            | ScriptLed(_)
-            | Remove => 6,
-            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) => 8,
-            // Deploys from git came in 8, with their reports, requests for a commit (`DeployWish`)
-            // and certificates (`DeployPass`). Previews of branches came in 9, and their dates in
-            // 10.
-            DeployReport(super::deploy::DeployReport::DatedBranches(..)) => 10,
-            DeployReport(super::deploy::DeployReport::Branches(_)) | PreviewsDue => 9,
-            DeployReport(_) | DeployWish(_) | DeployPass(_) => 8,
-            SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
-            // A rollback that follows a dry run.
-            PlannedReturn { .. } => 11,
-            // The script's callbacks can reject an update, and the leader keeps records of them.
-            ServiceReject(_) | Hooks(_) => 11,
-            // Storing a version of the project (`Apply`) came in 8. So did a rollback (`ReturnTo`),
-            // also one with restricted permissions (`LimitedReturn`). `Apply` got more fields
-            // later.
-            Apply(version) if version.replaces_plain_text() => 14,
-            Apply(version) if version.base.is_some() || version.evaluation.is_some() => 11,
-            Apply(version) if version.has_variables() => 10,
-            Apply(version) if version.author.is_some() || version.subject.is_some() => 9,
-            Apply(version) if version.sources.is_some() => 9,
-            Apply(_) | ReturnTo(_) | LimitedReturn { .. } => 8,
-            ServicesAccept(_) | ImagesPulled(_) | StopTimeout { .. } => 10,
-            Run(run) if run.is_detached.is_some() => 10,
-            Run(run) => run.spec.feature_level().max(9),
-            SecretsGenerated(_) => 9,
-            CertificatesRetry | SecretsSetWithoutMigrations(_) => 14,
-            PortsRetry | SecretsSet(_) | SecretsRollback(_) | ServicesRecreate(_) => 9,
-        }
-    }
-
-    /// Returns whether this change can add data from users or scripts to the replicated state. The
-    /// leader checks that there is space left before it proposes such a change.
-    pub(crate) fn adds(&self) -> bool {
-        use self::ProjectChange::*;
-        match self {
-            // These store keys, source files, services, secrets and similar content.
-            KvSet { .. }
-            | ModulesPut(_)
-            | Declare { .. }
-            | ServiceSet { .. }
-            | SecretSet { .. }
-            | SecretsSet(_)
-            | SecretsSetWithoutMigrations(_)
-            | SecretsGenerated(_)
-            | Links { .. }
-            | Apply(_)
-            | Run(_)
-            | ImagesPulled(_) => true,
-
-            // Operations on services that exist already.
-            ServicesStop(_)
-            | ServicesStart(_)
-            | ServicesRemove(_)
-            | ServicesRecreate(_)
-            | ServicesAccept(_)
-            | ServiceReject(_)
-            | StopTimeout { .. }
-            | PortsRetry
-            | CertificatesRetry => false,
-            // Deploys from git: reports, requests for a commit, certificates, and due previews.
-            DeployReport(_) | DeployWish(_) | DeployPass(_) | PreviewsDue => false,
-            // The script's runs: its error, the completion of its `leader()` hook, and its
-            // callbacks.
-            ScriptError(_) | ScriptLed(_) | Hooks(_) => false,
-            // Deletions.
-            KvDelete(_) | SecretRemove(_) | Remove => false,
-            // Rollbacks (also called returns) to something that is stored already.
-            ModulesRollback
-            | SecretsRollback(_)
-            | ReturnTo(_)
-            | PlannedReturn { .. }
-            | LimitedReturn { .. } => false,
+            SecretSet { .. } => leader(7).adding(),
+            SecretsSet(_) => leader(9).adding(),
+            SecretsSetWithoutMigrations(_) => leader(14).adding(),
+            LimitedReturn { .. } => leader(8),
+            Run(run) if run.is_detached.is_some() => leader(10).adding(),
+            Run(run) => leader(run.spec.feature_level().max(9)).adding(),
+            Apply(version) if version.replaces_plain_text() => leader(14).adding(),
+            Apply(version) if version.base.is_some() => leader(11).adding(),
+            Apply(version) if version.evaluation.is_some() => leader(11).adding(),
+            Apply(version) if version.has_variables() => leader(10).adding(),
+            Apply(version) if version.author.is_some() => leader(9).adding(),
+            Apply(version) if version.subject.is_some() => leader(9).adding(),
+            Apply(version) if version.sources.is_some() => leader(9).adding(),
+            Apply(_) => leader(8).adding(),
         }
     }
 }

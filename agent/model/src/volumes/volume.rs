@@ -15,7 +15,7 @@ use crate::{
         ids::{NodeId, OperationId},
         limits::{COPY_MS_MAX, IMPORT_MS_MAX, VOLUME_KEPT_MS},
     },
-    topic::CommandTopic,
+    topic::Properties,
 };
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -611,16 +611,29 @@ pub enum VolumeChange {
 }
 
 impl VolumeChange {
-    /// Returns the lowest feature level that can express this change.
+    /// The part of `Command::properties` for volumes.
     ///
-    /// Volumes came with level 7, and later releases have added changes and optional fields. A
-    /// change needs the level of the newest field that it uses, because an older manager would
-    /// ignore that field.
-    pub(crate) fn feature_level(&self) -> u32 {
+    /// Volumes came with feature level 7, and later releases have added changes and optional
+    /// fields. A change needs the level of the newest field that it uses, because an older manager
+    /// would ignore that field.
+    pub(crate) fn properties(&self) -> Properties {
         use self::VolumeChange::*;
+        let (admin, leader) = (Properties::admin, Properties::leader);
         match self {
-            // A finished backup may come with details about how it went.
-            Copied { backup, .. } => match backup.details {
+            // Administrators may request these operations. That includes confirming that they have
+            // saved the backups' password (`PasswordSaved`), or that they accept a loss of data
+            // (`Accept`).
+            Create { .. } => admin(14),
+            FromCopy { is_failover: Some(_), .. } | FromSnapshot { .. } => admin(12),
+            PasswordSaved(_) => admin(10),
+            MoveCopies { .. } | MoveMirror { .. } | Promote { .. } => admin(9),
+            Rename { .. } | Accept(_) => admin(8),
+            Remove { .. } | Restore { .. } | Import { .. } | Delete { .. } => admin(7),
+            Copy { .. } | FromCopy { .. } | Move { .. } => admin(7),
+
+            // No client may request the remaining changes. The leader makes them to record results
+            // and its own decisions.
+            Copied { backup, .. } => leader(match backup.details {
                 // The backup has left out device files.
                 Some(details) if details.lacks_devices.is_some() => 13,
                 // The backup is of a single file, not of a folder.
@@ -629,83 +642,18 @@ impl VolumeChange {
                 Some(details) if details.is_unverified.is_some() => 10,
                 Some(_) => 8,
                 None => 7,
-            },
-            Mirror { change, .. } => change.feature_level(),
-
-            // The other changes, from the highest level to the lowest. A pattern like `is_failover:
-            // Some(_)` tests only whether that later field is present; its value does not matter.
-            BackUpInTurn { .. } | BackupOverdue { .. } | CopyIsLarge(_) | Create { .. } => 14,
-            FromCopy { is_failover: Some(_), .. }
-            | Unpacked { images: Some(_), .. }
-            | FromSnapshot { .. } => 12,
-            PasswordSaved(_) => 10,
+            }),
+            Mirror { change, .. } => leader(change.feature_level()),
+            BackUpInTurn { .. } | BackupOverdue { .. } | CopyIsLarge(_) => leader(14),
+            Unpacked { images: Some(_), .. } => leader(12),
             // `Waited` advances the countdown until removed data is deleted.
-            Pruned { .. } | Waited(_) | MoveCopies { .. } | CopiesMoved { .. } => 9,
-            MoveMirror { .. } | Promote { .. } => 9,
-            // With `Accept`, a user acknowledges that a volume has lost data.
-            Damaged { .. } | Rename { .. } | Accept(_) | Standby { .. } | Unpacked { .. } => 8,
-            // `Filled` ends a restore. `Zone` records a node's time zone, and `Located` its cloud
-            // zone.
-            Remove { .. }
-            | Restore { .. }
-            | Import { .. }
-            | Delete { .. }
-            | Copy { .. }
-            | FromCopy { .. }
-            | Move { .. }
-            | Forget(_)
-            | Filled(_)
-            | CopyFailed { .. }
-            | Moved { .. }
-            | MoveFailed { .. }
-            | Zone { .. }
-            | Lost { .. }
-            | Disk { .. }
-            | Located { .. } => 7,
-        }
-    }
-
-    /// Returns the permission category (topic) of this change. `Cluster` is for administrators'
-    /// changes to the cluster, and `Leader` for those that only the leader itself may make.
-    pub fn topic(&self) -> CommandTopic {
-        use self::VolumeChange::*;
-        match self {
-            // Administrators may request these operations. That includes confirming that they have
-            // saved the backups' password (`PasswordSaved`), or that they accept a loss of data
-            // (`Accept`).
-            Remove { .. }
-            | Restore { .. }
-            | Import { .. }
-            | Delete { .. }
-            | Copy { .. }
-            | FromCopy { .. }
-            | FromSnapshot { .. }
-            | Move { .. } => CommandTopic::Cluster,
-            PasswordSaved(_) | Rename { .. } | Accept(_) | MoveCopies { .. } => {
-                CommandTopic::Cluster
-            }
-            Create { .. } | MoveMirror { .. } | Promote { .. } => CommandTopic::Cluster,
-            // No client may request the remaining changes. The leader makes them to record results
-            // and its own decisions: for example a node's time zone for nightly backups (`Zone`),
-            // the node that prepares to take over a volume (`Standby`), or time that has passed
-            // before a deletion (`Waited`).
-            Forget(_)
-            | Copied { .. }
-            | CopyIsLarge(_)
-            | Filled(_)
-            | CopyFailed { .. }
-            | BackupOverdue { .. }
-            | BackUpInTurn { .. }
-            | Moved { .. }
-            | MoveFailed { .. }
-            | Zone { .. } => CommandTopic::Leader,
-            Lost { .. }
-            | Disk { .. }
-            | Located { .. }
-            | Damaged { .. }
-            | Standby { .. }
-            | Unpacked { .. } => CommandTopic::Leader,
-            Pruned { .. } | Waited(_) | CopiesMoved { .. } | Mirror { .. } => CommandTopic::Leader,
+            Pruned { .. } | Waited(_) | CopiesMoved { .. } => leader(9),
+            Damaged { .. } | Standby { .. } | Unpacked { .. } => leader(8),
+            // `Filled` ends a restore.
+            Forget(_) | Filled(_) | CopyFailed { .. } | Lost { .. } | Disk { .. } => leader(7),
+            Moved { .. } | MoveFailed { .. } => leader(7),
+            // `Zone` records a node's time zone, and `Located` its cloud zone.
+            Zone { .. } | Located { .. } => leader(7),
         }
     }
 }
