@@ -21,7 +21,6 @@ use super::{
         dns::DnsCall,
         ingress::{FailingSite, IngressTable, VisitorProblem},
         link::LinkTable,
-        table::NetworkLimit,
     },
     projects::{
         project::ProjectName,
@@ -41,6 +40,7 @@ use super::{
         sleep::{SleepStatus, WakeDemand},
         task::{NodeOrders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
     },
+    trouble::NodeTrouble,
     volumes::{
         backup_options::PlainBackup,
         copies::{
@@ -289,7 +289,7 @@ pub enum Input {
     /// start, and after each change.
     OldProcesses(Vec<OldProcess>),
     /// All limits at which this node refuses connections now. Sent after each change.
-    NetworkLimits(Vec<NetworkLimit>),
+    NetworkLimits(Vec<NodeTrouble>),
     ShareTrouble(crate::cluster::share::ShareProblem),
     /// Why `discod ingress` currently refuses or drops clients. Sent after each change.
     VisitorTroubles(Vec<VisitorProblem>),

@@ -36,4 +36,5 @@ pub mod report;
 pub mod roff;
 pub mod services;
 pub mod topic;
+pub mod trouble;
 pub mod volumes;

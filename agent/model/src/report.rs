@@ -11,12 +11,12 @@ use super::{
         share::ShareOffer,
         state_comparison::{LogPosition, StateFacts},
     },
-    network::table::NetworkLimit,
     services::{
         docker::DockerObservation,
         runner::OldProcess,
         task::{TaskNumber, TaskReport},
     },
+    trouble::NodeTrouble,
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -77,7 +77,7 @@ pub struct NodeReport {
     pub released_tasks: Vec<TaskNumber>,
     pub offer: Box<ShareOffer>,
     pub old_processes: Vec<OldProcess>,
-    pub network_limits: Vec<NetworkLimit>,
+    pub troubles: Vec<NodeTrouble>,
     pub conditions: Vec<NodeCondition>,
     /// `None`: the memory is not measured yet, or the node has an earlier release.
     pub memory_use: Option<Box<NodeMemory>>,

@@ -28,11 +28,11 @@ use disco_model::{
     network::{
         certificate::CertificateAuthority,
         ingress::{FailingSite, VisitorLimit, VisitorProblem},
-        table::NetworkLimit,
     },
     projects::{builds::BuildOrder, permissions::Permissions},
     query::{ManagerContact, NodeReport, Principal, Query, WriteOp},
     services::{container::Image, log_drain::DrainProblem, runner::OldProcess},
+    trouble::NodeTrouble,
     volumes::volume::VolumeChange,
 };
 use std::collections::{BTreeMap, HashMap};
@@ -344,7 +344,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<NodeReport, St
             .take(limits::CONDITIONS_MAX)
             .filter_map(|bytes| condition(bytes))
             .collect(),
-        network_limits: request
+        troubles: request
             .network_limits
             .iter()
             .take(NETWORK_LIMITS_MAX)
@@ -386,34 +386,34 @@ fn condition(bytes: &[u8]) -> Option<disco_model::cluster::condition::NodeCondit
 /// Decodes a network problem that a node reports, such as a port that is in use. Truncates its
 /// texts and removes control characters, because the leader stores them. Returns `None` if the data
 /// cannot be decoded, as when only a later release knows the problem.
-fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
+fn network_limit(bytes: &[u8]) -> Option<NodeTrouble> {
     Some(match codec::decode(bytes).ok()? {
-        NetworkLimit::PortInUse(mut conflict) => {
+        NodeTrouble::PortInUse(mut conflict) => {
             conflict.holder = cut(conflict.holder);
             conflict.port.target = cut(conflict.port.target);
             conflict.port.at = conflict.port.at.map(cut);
-            NetworkLimit::PortInUse(conflict)
+            NodeTrouble::PortInUse(conflict)
         }
-        NetworkLimit::PortClosed(why) => NetworkLimit::PortClosed(cut(why)),
-        NetworkLimit::Link { service, target, max } => {
-            NetworkLimit::Link { service: cut(service), target: cut(target), max }
+        NodeTrouble::PortClosed(why) => NodeTrouble::PortClosed(cut(why)),
+        NodeTrouble::Link { service, target, max } => {
+            NodeTrouble::Link { service: cut(service), target: cut(target), max }
         }
         // A service's logs do not reach their external destination (the log drain).
-        NetworkLimit::Drain(service, DrainProblem::Fails { reason: why }) => {
-            NetworkLimit::Drain(cut(service), DrainProblem::Fails { reason: cut(why) })
+        NodeTrouble::Drain(service, DrainProblem::Fails { reason: why }) => {
+            NodeTrouble::Drain(cut(service), DrainProblem::Fails { reason: cut(why) })
         }
-        NetworkLimit::Drain(service, dropped @ DrainProblem::Dropped { .. }) => {
-            NetworkLimit::Drain(cut(service), dropped)
+        NodeTrouble::Drain(service, dropped @ DrainProblem::Dropped { .. }) => {
+            NodeTrouble::Drain(cut(service), dropped)
         }
-        NetworkLimit::FailingSite(site) => {
-            NetworkLimit::FailingSite(FailingSite { service: cut(site.service), ..site })
+        NodeTrouble::FailingSite(site) => {
+            NodeTrouble::FailingSite(FailingSite { service: cut(site.service), ..site })
         }
         // The node's container network does not work.
-        NetworkLimit::NoSwitch { reason: why } => NetworkLimit::NoSwitch { reason: cut(why) },
-        NetworkLimit::NoAddress { at } => NetworkLimit::NoAddress { at: cut(at) },
+        NodeTrouble::NoSwitch { reason: why } => NodeTrouble::NoSwitch { reason: cut(why) },
+        NodeTrouble::NoAddress { at } => NodeTrouble::NoAddress { at: cut(at) },
         // The reverse proxy for outside clients (visitors) has reached a limit.
-        NetworkLimit::Visitors(VisitorProblem::Limit(limit)) => {
-            NetworkLimit::Visitors(VisitorProblem::Limit(match limit {
+        NodeTrouble::Visitors(VisitorProblem::Limit(limit)) => {
+            NodeTrouble::Visitors(VisitorProblem::Limit(match limit {
                 VisitorLimit::Share(service) => VisitorLimit::Share(cut(service)),
                 VisitorLimit::Address(address) => VisitorLimit::Address(cut(address)),
                 VisitorLimit::Memory | VisitorLimit::Files => limit,
@@ -421,9 +421,9 @@ fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
         }
         // These have no texts: a restart of the reverse proxy, a full connection table in the
         // kernel, and a proxy's limit.
-        limit @ (NetworkLimit::Visitors(VisitorProblem::Restart)
-        | NetworkLimit::Table { .. }
-        | NetworkLimit::Proxy { .. }) => limit,
+        limit @ (NodeTrouble::Visitors(VisitorProblem::Restart)
+        | NodeTrouble::Table { .. }
+        | NodeTrouble::Proxy { .. }) => limit,
     })
 }
 

@@ -188,7 +188,7 @@ pub fn report(report: &NodeReport) -> v1::ReportRequest {
         old_processes: old_processes(&report.old_processes),
         conditions: report.conditions.iter().map(codec::encode).collect(),
         memory_use: report.memory_use.as_ref().map(codec::encode).unwrap_or_default(),
-        network_limits: report.network_limits.iter().map(codec::encode).collect(),
+        network_limits: report.troubles.iter().map(codec::encode).collect(),
         docker: report.docker.as_ref().map(codec::encode).unwrap_or_default(),
         tasks: codec::encode(&report.tasks),
         round_trip_ms: report.round_trip_ms,

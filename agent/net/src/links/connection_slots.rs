@@ -2,7 +2,7 @@
 //! can take all slots.
 
 use crate::share::{self, is_within_share};
-use disco_model::network::table::NetworkLimit;
+use disco_model::trouble::NodeTrouble;
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
@@ -108,12 +108,12 @@ impl ConnectionSlots {
     }
 
     /// The limits that have refused a connection lately.
-    pub(super) fn reached(&self) -> Vec<NetworkLimit> {
+    pub(super) fn reached(&self) -> Vec<NodeTrouble> {
         let mut reached = self.reached.borrow_mut();
         reached.retain(|_, (_, at)| at.elapsed() < REPORT_DURATION);
         let limits = reached.iter().map(|(link, (max, _))| match link.as_deref().cloned() {
-            Some((service, target)) => NetworkLimit::Link { service, target, max: *max as u64 },
-            None => NetworkLimit::Proxy { max: *max as u64 },
+            Some((service, target)) => NodeTrouble::Link { service, target, max: *max as u64 },
+            None => NodeTrouble::Proxy { max: *max as u64 },
         });
         limits.collect()
     }
@@ -145,7 +145,7 @@ mod tests {
         assert_eq!(fill(("web", "db")).len(), 560);
         assert_eq!(
             places.reached(),
-            [NetworkLimit::Link { service: "web".into(), target: "db".into(), max: 560 }]
+            [NodeTrouble::Link { service: "web".into(), target: "db".into(), max: 560 }]
         );
         assert_eq!(
             [("web", "db"), ("", "a"), ("web", "mail")].map(fill).map(|all| all.len()),
@@ -157,7 +157,7 @@ mod tests {
                 .map(|all| all.len()),
             [280, 35, 5, 0, 280]
         );
-        assert!(places.reached().contains(&NetworkLimit::Proxy { max: 640 }));
+        assert!(places.reached().contains(&NodeTrouble::Proxy { max: 640 }));
         assert!(places.taken() == 0 && places.by_link.borrow().is_empty());
     }
 }

@@ -17,11 +17,12 @@ use crate::{
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    network::{link::LinkTable, table::NetworkLimit},
+    network::link::LinkTable,
     services::{
         runner::{LinkRequest, ResidentProcess},
         task::TaskNumber,
     },
+    trouble::NodeTrouble,
 };
 use disco_os::{descriptor, frame};
 use proto::{MIRROR_GREETING, Spawner};
@@ -121,7 +122,7 @@ impl Links {
     /// Calls `report` with the limits that `discod links` has reached, such as its maximum number
     /// of connections: first with an empty list, then after each change. Runs for as long as the
     /// daemon.
-    pub async fn watch_limits(self, report: impl Fn(Vec<NetworkLimit>)) {
+    pub async fn watch_limits(self, report: impl Fn(Vec<NodeTrouble>)) {
         report(Vec::new());
 
         // Subscribe whenever a process has been sent a table, because it may be a new process.

@@ -1,7 +1,7 @@
 //! Tells the daemon which limits of the network this node has reached.
 
 use super::state::LinksState;
-use disco_model::network::table::NetworkLimit;
+use disco_model::trouble::NodeTrouble;
 use disco_os::{frame, own_address::is_missing};
 use smol::Async;
 use std::{
@@ -31,26 +31,26 @@ pub(super) async fn serve(shared: &LinksState, stream: &Async<UnixStream>) -> io
 }
 
 /// Lists everything that currently restricts this node's networking.
-fn reached_limits(shared: &LinksState) -> Vec<NetworkLimit> {
+fn reached_limits(shared: &LinksState) -> Vec<NodeTrouble> {
     let mut limits = shared.connection_slots.reached();
     // The container network could not be set up.
     if let Some(reason) = &*shared.switch.refusal.borrow() {
-        limits.push(NetworkLimit::NoSwitch { reason: reason.clone() });
+        limits.push(NodeTrouble::NoSwitch { reason: reason.clone() });
     }
     // Public ports that cannot be opened.
     for (reason, failing_since) in shared.port_failures.borrow().iter() {
         if failing_since.elapsed() >= PORT_FAILURE_GRACE_PERIOD {
-            limits.push(NetworkLimit::PortClosed(reason.clone()));
+            limits.push(NodeTrouble::PortClosed(reason.clone()));
         }
     }
-    limits.extend(shared.ports_in_use.borrow().iter().cloned().map(NetworkLimit::PortInUse));
+    limits.extend(shared.ports_in_use.borrow().iter().cloned().map(NodeTrouble::PortInUse));
     if let Some(conntrack_count) = &*shared.switch.conntrack_count.borrow() {
         limits.extend(conntrack_limit(conntrack_count));
     }
     // Addresses that public ports ask for, but that this machine does not have.
     for address in &shared.settings().table.port_addresses {
         if address.parse().is_ok_and(is_missing) {
-            limits.push(NetworkLimit::NoAddress { at: address.clone() });
+            limits.push(NodeTrouble::NoAddress { at: address.clone() });
         }
     }
     limits
@@ -58,12 +58,12 @@ fn reached_limits(shared: &LinksState) -> Vec<NetworkLimit> {
 
 /// Returns a limit if the conntrack table of the switch or of the machine is at least 90% full. The
 /// kernel counts connections for each network namespace, and applies the same limit to each.
-fn conntrack_limit(of_switch: &File) -> Option<NetworkLimit> {
+fn conntrack_limit(of_switch: &File) -> Option<NodeTrouble> {
     let of_machine = |path| read_number(&File::open(path).ok()?);
     let max = of_machine("/proc/sys/net/netfilter/nf_conntrack_max").filter(|max| *max > 0)?;
     let count =
         read_number(of_switch).max(of_machine("/proc/sys/net/netfilter/nf_conntrack_count"))?;
-    (count >= max - max / 10).then_some(NetworkLimit::Table { max })
+    (count >= max - max / 10).then_some(NodeTrouble::Table { max })
 }
 
 /// Reads the number in a file of /proc, from its start.

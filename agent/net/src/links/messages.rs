@@ -30,7 +30,7 @@ pub(crate) enum Message {
     /// for that address.
     #[n(5)]
     Listener,
-    /// The process sends the list of the `NetworkLimit`s that are reached, whenever it changes.
+    /// The process sends the list of the `NodeTrouble`s that are reached, whenever it changes.
     #[n(6)]
     Limits,
     /// From now on, the daemon sends each new `SleepStatus`, and the process each new `WakeDemand`.

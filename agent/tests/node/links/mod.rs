@@ -385,7 +385,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         tables_edition: None,
         released_tasks: Vec::new(),
         old_processes: Vec::new(),
-        network_limits: Vec::new(),
+        troubles: Vec::new(),
         conditions: Vec::new(),
         docker: None,
         time_zone: String::new(),

@@ -7,10 +7,9 @@ use disco_model::{
     network::{
         link::{AllowedCaller, LinkDestination, LinkTable, RelayNode, TaskEndpoint},
         switch::ConnectionCounts,
-        table::{
-            Ipv4Address, NetworkLimit, NetworkPeer, NetworkService, NetworkTable, TaskAddress,
-        },
+        table::{Ipv4Address, NetworkPeer, NetworkService, NetworkTable, TaskAddress},
     },
+    trouble::NodeTrouble,
 };
 use disco_net::links::{UpstreamReply, UpstreamRequest};
 use disco_os::{descriptor, frame, syscall};
@@ -397,7 +396,7 @@ fn the_daemon_learns_of_a_refused_order_and_of_its_end() {
         let _watching = spawner.0.spawn(
             nodes[0].links.clone().watch_limits(move |limits| drop(report.try_send(limits))),
         );
-        let refusal = NetworkLimit::NoSwitch { reason: "no members".into() };
+        let refusal = NodeTrouble::NoSwitch { reason: "no members".into() };
         nodes[0].links.set(table(&nodes, 0, |network| network.services.clear()));
         while !reports.recv().await.expect("it watches").contains(&refusal) {}
         nodes[0].links.set(table(&nodes, 0, |_| {}));

@@ -18,11 +18,11 @@ use disco_model::{
     cluster::{condition::NodeCondition, node::is_address},
     command::Command,
     io::ClockReadings,
-    network::table::NetworkLimit,
     problem::Problem,
     query::{Answer, LogFacts, NodeReport},
     report::DOUBLED,
     services::task::{NodeOrders, TableEditions},
+    trouble::NodeTrouble,
     volumes::volume::VolumeChange,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -296,7 +296,7 @@ impl Replica {
         // Helper processes that still run another release than the node's daemon.
         let old_processes = report.old_processes.clone();
         // Network troubles, such as a full connection table.
-        let network_limits = report.network_limits.clone();
+        let troubles = report.troubles.clone();
         // Troubles of the machine, such as a full disk.
         let conditions = report.conditions.clone();
         let memory = report.memory_use.clone();
@@ -313,7 +313,7 @@ impl Replica {
 
         // Note that the node is alive.
         self.heard(reporter);
-        self.record_network_limits(reporter, network_limits);
+        self.record_troubles(reporter, troubles);
         self.record_conditions(reporter, conditions);
         self.record_releases(reporter, released_tasks);
         if let Some(memory) = memory {
@@ -550,8 +550,8 @@ fn clear_claims_about_cluster(report: &mut NodeReport) {
     report.unreachable_managers.clear();
     report.conditions.retain(|condition| !matches!(condition, NodeCondition::CannotReach(_)));
     report
-        .network_limits
-        .retain(|limit| !matches!(limit, NetworkLimit::Visitors(_) | NetworkLimit::FailingSite(_)));
+        .troubles
+        .retain(|limit| !matches!(limit, NodeTrouble::Visitors(_) | NodeTrouble::FailingSite(_)));
     // The leader computes with the device's clock.
     report.wall_ms = report.wall_ms.min(1 << 48);
 }

@@ -15,15 +15,13 @@ use disco_model::{
     },
     command::{Command, FEATURE_LEVEL_MAX, JoiningNode},
     io::Input,
-    network::{
-        ingress::{VisitorLimit, VisitorProblem},
-        table::NetworkLimit,
-    },
+    network::ingress::{VisitorLimit, VisitorProblem},
     problem::Problem,
     query::{
         Answer, NodeReport, Principal, Query, QueryResult, Request, StatusView, WriteOp,
         WriteResult,
     },
+    trouble::NodeTrouble,
 };
 use std::collections::BTreeMap;
 
@@ -113,7 +111,7 @@ pub fn report_of(
         tables_edition: None,
         released_tasks: Vec::new(),
         old_processes: Vec::new(),
-        network_limits: Vec::new(),
+        troubles: Vec::new(),
         conditions: Vec::new(),
         docker: None,
         time_zone: String::new(),
@@ -412,9 +410,9 @@ fn a_limit_of_a_nodes_network_is_a_problem_as_long_as_the_node_reports_it() {
     let mut world = World::new();
     let secret = token(&mut world, HOUR);
     join(&mut world, &secret, 2);
-    for limits in [vec![NetworkLimit::Table { max: 8192 }], vec![]] {
+    for limits in [vec![NodeTrouble::Table { max: 8192 }], vec![]] {
         let wall = world.now.wall;
-        report_of(&mut world, 2, 1 << 30, wall, |report| report.network_limits.clone_from(&limits));
+        report_of(&mut world, 2, 1 << 30, wall, |report| report.troubles.clone_from(&limits));
         world.input(disco_model::io::Input::NetworkLimits(limits.clone()));
         let problems = status(&mut world).problems;
         let full = problems
@@ -439,7 +437,7 @@ fn a_limit_for_visitors_is_a_problem_while_it_lasts_and_one_event() {
         };
         let wall = world.now.wall;
         report_of(&mut world, 2, 1 << 30, wall, |report| {
-            report.network_limits = troubles().map(NetworkLimit::Visitors).collect()
+            report.troubles = troubles().map(NodeTrouble::Visitors).collect()
         });
         world.input(disco_model::io::Input::VisitorTroubles(troubles().collect()));
         world.input(disco_model::io::Input::NetworkLimits(Vec::new()));

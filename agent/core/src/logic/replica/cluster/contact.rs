@@ -30,13 +30,13 @@ use disco_model::{
         node_memory::{MemoryNeeds, NodeMemory},
     },
     io::Effect,
-    network::table::NetworkLimit,
     query::{ManagerAddress, ManagerContact, NodeReport},
     services::{
         docker::DockerObservation,
         runner::OldProcess,
         task::{NodeOrders, TaskNumber},
     },
+    trouble::NodeTrouble,
 };
 use std::collections::BTreeMap;
 
@@ -90,7 +90,7 @@ pub(in crate::logic::replica) struct LeaderContact {
     pub(in crate::logic::replica) probes: PeerProbes,
     pub(in crate::logic::replica) provider_checks: ProviderChecks,
     pub(in crate::logic::replica) old_processes: ReportedList<OldProcess>,
-    pub(in crate::logic::replica) network_limits: ReportedList<NetworkLimit>,
+    pub(in crate::logic::replica) troubles: ReportedList<NodeTrouble>,
     pub(in crate::logic::replica) conditions: ReportedList<NodeCondition>,
     /// See `NodeReport::released_tasks`.
     pub(in crate::logic::replica) released: ReportedList<TaskNumber>,
@@ -344,7 +344,7 @@ impl LeaderContact {
         self.probes.unreached.record_sent(term);
         self.provider_checks.reported.record_sent(term);
         self.released.record_sent(term);
-        self.network_limits.record_sent(term);
+        self.troubles.record_sent(term);
         self.memory.record_sent(term);
         self.old_processes.record_sent(term);
     }
@@ -395,7 +395,7 @@ impl Replica {
             // An answer that lists no managers contains no orders: it only names the leader.
             if !managers.is_empty() {
                 self.contact.old_processes.handle_answer();
-                self.contact.network_limits.handle_answer();
+                self.contact.troubles.handle_answer();
                 self.contact.conditions.handle_answer();
                 self.contact.probes.unreached.handle_answer();
                 self.contact.provider_checks.reported.handle_answer();
@@ -564,7 +564,7 @@ impl Replica {
             self.config.lacks_memory_controller && !contact.old_processes.is_told(term);
         must_report_kernel
             || contact.old_processes.is_news(term)
-            || contact.network_limits.is_news(term)
+            || contact.troubles.is_news(term)
             || contact.conditions.is_news(term)
             || contact.probes.unreached.is_news(term)
             || contact.provider_checks.reported.is_news(term)
@@ -672,7 +672,7 @@ impl Replica {
             is_shutting_down: self.is_shutting_down(),
             is_duplicate: false,
             state: self.state_facts().map(Box::new),
-            network_limits: self.contact.network_limits.list().to_vec(),
+            troubles: self.contact.troubles.list().to_vec(),
             conditions,
             memory_use: self.contact.memory.list().last().cloned().map(Box::new),
             docker: self.contact.docker.clone(),

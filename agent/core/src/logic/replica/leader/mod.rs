@@ -30,8 +30,8 @@ use disco_model::{
     cluster::node::{NodeRecord, NodeState, TaskUsers},
     command::Command,
     io::{Effect, LogLevel},
-    network::table::NetworkLimit,
     services::{runner::OldProcess, task::TaskNumber},
+    trouble::NodeTrouble,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -79,7 +79,7 @@ pub(super) struct LeaderState {
     /// The processes that still run an old program, as reported by each other node. No list is
     /// empty.
     pub(super) old_processes: BTreeMap<NodeId, Vec<OldProcess>>,
-    pub(super) network_limits: BTreeMap<NodeId, Vec<NetworkLimit>>,
+    pub(super) troubles: BTreeMap<NodeId, Vec<NodeTrouble>>,
     /// The `NodeReport::released_tasks` of each other node. No set is empty.
     pub(super) releases: BTreeMap<NodeId, BTreeSet<TaskNumber>>,
     /// The public names whose newest order did not depend on the check that they lead here.
@@ -130,7 +130,7 @@ impl LeaderState {
             devices: DeviceAnswers::default(),
             refused_labels: BTreeMap::new(),
             old_processes: BTreeMap::new(),
-            network_limits: BTreeMap::new(),
+            troubles: BTreeMap::new(),
             releases: BTreeMap::new(),
             unchecked_orders: BTreeSet::new(),
             name_server_waits: BTreeMap::new(),

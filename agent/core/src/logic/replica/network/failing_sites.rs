@@ -6,9 +6,8 @@
 
 use crate::logic::{replica::Replica, state::Revisions};
 use disco_model::{
-    network::{ingress::FailingSite, table::NetworkLimit},
-    problem::Problem,
-    services::service_record::ServiceRecord,
+    network::ingress::FailingSite, problem::Problem, services::service_record::ServiceRecord,
+    trouble::NodeTrouble,
 };
 use std::collections::BTreeMap;
 
@@ -42,12 +41,12 @@ impl Replica {
     }
 
     /// Returns all nodes' reports of failing sites. A node sends these in one list with its other
-    /// network troubles, whose type is `NetworkLimit`.
+    /// network troubles, whose type is `NodeTrouble`.
     fn failing_site_reports(&self) -> Vec<&FailingSite> {
-        self.network_limits()
+        self.troubles()
             .flat_map(|(_node, troubles)| troubles)
             .filter_map(|trouble| match trouble {
-                NetworkLimit::FailingSite(site) => Some(site),
+                NodeTrouble::FailingSite(site) => Some(site),
                 _ => None,
             })
             .collect()

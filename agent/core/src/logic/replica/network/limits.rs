@@ -1,5 +1,5 @@
 //! Turns the network troubles that nodes report into problems in the status, and into events. Each
-//! trouble is a `NetworkLimit`, such as a full connection table, or a port that another program
+//! trouble is a `NodeTrouble`, such as a full connection table, or a port that another program
 //! holds. *Visitors* are clients outside the cluster that use a public service.
 
 use crate::logic::{levels, replica::Replica};
@@ -7,12 +7,10 @@ use disco_model::{
     base::ids::NodeId,
     cluster::node::{NodeRecord, NodeState},
     command::Command,
-    network::{
-        ingress::{FailingSite, VisitorProblem},
-        table::NetworkLimit,
-    },
+    network::ingress::{FailingSite, VisitorProblem},
     problem::Problem,
     services::log_drain::DrainProblem,
+    trouble::NodeTrouble,
 };
 use std::mem::discriminant;
 
@@ -28,18 +26,18 @@ enum Source<'a> {
 }
 
 impl Source<'_> {
-    fn of(limit: &NetworkLimit) -> Source<'_> {
+    fn of(limit: &NodeTrouble) -> Source<'_> {
         match limit {
-            NetworkLimit::Visitors(_) => Source::Ingress,
-            NetworkLimit::Drain(service, _) => Source::Drain(service),
-            NetworkLimit::FailingSite(_) => Source::FailingSites,
+            NodeTrouble::Visitors(_) => Source::Ingress,
+            NodeTrouble::Drain(service, _) => Source::Drain(service),
+            NodeTrouble::FailingSite(_) => Source::FailingSites,
             _ => Source::Links,
         }
     }
 }
 
 impl Replica {
-    pub(in crate::logic::replica) fn handle_network_limits(&mut self, limits: Vec<NetworkLimit>) {
+    pub(in crate::logic::replica) fn handle_network_limits(&mut self, limits: Vec<NodeTrouble>) {
         self.replace_own_limits(&Source::Links, limits.into_iter());
     }
 
@@ -48,7 +46,7 @@ impl Replica {
         service: &str,
         troubles: Vec<DrainProblem>,
     ) {
-        let limit = |trouble| NetworkLimit::Drain(service.to_owned(), trouble);
+        let limit = |trouble| NodeTrouble::Drain(service.to_owned(), trouble);
         self.replace_own_limits(&Source::Drain(service), troubles.into_iter().map(limit));
     }
 
@@ -56,11 +54,11 @@ impl Replica {
         &mut self,
         troubles: Vec<VisitorProblem>,
     ) {
-        self.replace_own_limits(&Source::Ingress, troubles.into_iter().map(NetworkLimit::Visitors));
+        self.replace_own_limits(&Source::Ingress, troubles.into_iter().map(NodeTrouble::Visitors));
     }
 
     pub(in crate::logic::replica) fn handle_failing_sites(&mut self, sites: Vec<FailingSite>) {
-        let limits = sites.into_iter().map(NetworkLimit::FailingSite);
+        let limits = sites.into_iter().map(NodeTrouble::FailingSite);
         self.replace_own_limits(&Source::FailingSites, limits);
     }
 
@@ -70,15 +68,15 @@ impl Replica {
     fn replace_own_limits(
         &mut self,
         source: &Source,
-        new_limits: impl Iterator<Item = NetworkLimit>,
+        new_limits: impl Iterator<Item = NodeTrouble>,
     ) {
-        let mut limits = self.contact.network_limits.list().to_vec();
+        let mut limits = self.contact.troubles.list().to_vec();
         limits.retain(|limit| Source::of(limit) != *source);
         let index = limits.partition_point(|limit| Source::of(limit) < *source);
         limits.splice(index..index, new_limits);
 
-        self.record_network_limits(self.config.node, limits.clone());
-        self.contact.network_limits.set(limits);
+        self.record_troubles(self.config.node, limits.clone());
+        self.contact.troubles.set(limits);
     }
 
     /// On the leader, stores the network problems that `node` reports, and requests a plan if one
@@ -87,10 +85,10 @@ impl Replica {
     /// A problem that affects the ingress's visitors also becomes an event, but only if the node
     /// had none of that kind before. Otherwise visitors with changing addresses could displace
     /// other events.
-    pub(in crate::logic::replica) fn record_network_limits(
+    pub(in crate::logic::replica) fn record_troubles(
         &mut self,
         node: NodeId,
-        limits: Vec<NetworkLimit>,
+        limits: Vec<NodeTrouble>,
     ) {
         let Some(leading) = &mut self.leading else { return };
         let kind_of = |problem: &VisitorProblem| {
@@ -100,13 +98,13 @@ impl Replica {
                 None
             }
         };
-        let previous = leading.network_limits.insert(node, limits.clone()).unwrap_or_default();
+        let previous = leading.troubles.insert(node, limits.clone()).unwrap_or_default();
         leading
-            .network_limits
+            .troubles
             .retain(|node, list| !list.is_empty() && self.state.nodes.contains_key(node));
         if limits
             .iter()
-            .any(|limit| matches!(limit, NetworkLimit::PortInUse(_)) && !previous.contains(limit))
+            .any(|limit| matches!(limit, NodeTrouble::PortInUse(_)) && !previous.contains(limit))
         {
             self.plan_soon();
         }
@@ -126,15 +124,15 @@ impl Replica {
         let reported = self
             .leading
             .iter()
-            .flat_map(|leading| &leading.network_limits)
+            .flat_map(|leading| &leading.troubles)
             .filter(|(node, _)| **node != self.config.node);
         let reported = reported
             .map(|(node, limits)| (*node, &limits[..]))
-            .chain([(self.config.node, self.contact.network_limits.list())]);
+            .chain([(self.config.node, self.contact.troubles.list())]);
         let found = reported
             .flat_map(|(node, limits)| limits.iter().map(move |limit| (node, limit)))
             .filter_map(|(node, limit)| match limit {
-                NetworkLimit::PortInUse(found) if self.state.is_new_port_in_use(node, found) => {
+                NodeTrouble::PortInUse(found) if self.state.is_new_port_in_use(node, found) => {
                     Some(Command::NodePortInUse { node, found: found.clone() })
                 }
                 _ => None,
@@ -145,7 +143,7 @@ impl Replica {
     /// Returns the network problems for the status: those that the nodes report, public services
     /// that fail nearly all requests, and public ports whose `at` address no node has.
     pub(in crate::logic::replica) fn network_problems(&self) -> impl Iterator<Item = Problem> {
-        let node_problems = self.network_limits().flat_map(|(node, limits)| {
+        let node_problems = self.troubles().flat_map(|(node, limits)| {
             limits.iter().filter_map(|limit| problem(node.clone(), limit.clone()))
         });
         let ports = self
@@ -157,7 +155,7 @@ impl Replica {
             |(service, port)| {
                 let address = port.at.clone()?;
                 let port = port.public?.into();
-                let missing_address = NetworkLimit::NoAddress { at: address.clone() };
+                let missing_address = NodeTrouble::NoAddress { at: address.clone() };
                 // A device looks only for the addresses of the services around it.
                 let record = self.state.services.get(service)?;
                 let is_asked = |node: &NodeRecord| {
@@ -165,7 +163,7 @@ impl Replica {
                 };
                 let present = self.state.nodes.values().filter(|it| it.state != NodeState::Lost);
                 let no_node_has_it = present
-                    .zip(self.network_limits())
+                    .zip(self.troubles())
                     .filter(|(node, _)| is_asked(node))
                     .map(|(_, (_, limits))| limits.contains(&missing_address))
                     .min()?;
@@ -180,14 +178,14 @@ impl Replica {
 
     /// Returns the name of each node that is not lost, with the network problems that it has
     /// reported. Only the leader knows those of other nodes.
-    pub(super) fn network_limits(&self) -> impl Iterator<Item = (&String, &[NetworkLimit])> {
+    pub(super) fn troubles(&self) -> impl Iterator<Item = (&String, &[NodeTrouble])> {
         self.state.nodes.values().filter(|node| node.state != NodeState::Lost).map(|node| {
             let limits = match node.id == self.config.node {
-                true => Some(self.contact.network_limits.list()),
+                true => Some(self.contact.troubles.list()),
                 false => self
                     .leading
                     .as_ref()
-                    .and_then(|leading| leading.network_limits.get(&node.id))
+                    .and_then(|leading| leading.troubles.get(&node.id))
                     .map(Vec::as_slice),
             };
             (&node.name, limits.unwrap_or_default())
@@ -195,42 +193,42 @@ impl Replica {
     }
 }
 
-fn visitor_problems(limits: &[NetworkLimit]) -> impl Iterator<Item = &VisitorProblem> {
+fn visitor_problems(limits: &[NodeTrouble]) -> impl Iterator<Item = &VisitorProblem> {
     limits.iter().filter_map(|limit| {
-        if let NetworkLimit::Visitors(trouble) = limit { Some(trouble) } else { None }
+        if let NodeTrouble::Visitors(trouble) = limit { Some(trouble) } else { None }
     })
 }
 
 /// Converts a network trouble that `node` has reported into a problem for the status. Returns
 /// `None` for the kinds that become events, or that are evaluated across all nodes.
-fn problem(node: String, limit: NetworkLimit) -> Option<Problem> {
+fn problem(node: String, limit: NodeTrouble) -> Option<Problem> {
     Some(match limit {
-        NetworkLimit::Table { max } => Problem::ConnectionTableFull { node, max },
-        NetworkLimit::Proxy { max } => Problem::ProxyFull { node, max },
+        NodeTrouble::Table { max } => Problem::ConnectionTableFull { node, max },
+        NodeTrouble::Proxy { max } => Problem::ProxyFull { node, max },
         // The route from `service` to `target` has used up its share of the proxy's connections.
         // `service` is empty if the connections come from outside the cluster.
-        NetworkLimit::Link { service, target, max } => Problem::LinkFull {
+        NodeTrouble::Link { service, target, max } => Problem::LinkFull {
             node,
             service: Some(service).filter(|name| !name.is_empty()),
             target,
             max,
         },
         // A log drain sends a service's output to an external collector.
-        NetworkLimit::Drain(service, DrainProblem::Fails { reason }) => {
+        NodeTrouble::Drain(service, DrainProblem::Fails { reason }) => {
             Problem::LogsNotSent { node, service, why: reason }
         }
-        NetworkLimit::Drain(service, DrainProblem::Dropped { bytes }) => {
+        NodeTrouble::Drain(service, DrainProblem::Dropped { bytes }) => {
             Problem::LogsDropped { node, service, bytes }
         }
         // A public port could not be opened.
-        NetworkLimit::PortClosed(reason) => Problem::NodePortClosed { node, why: reason },
+        NodeTrouble::PortClosed(reason) => Problem::NodePortClosed { node, why: reason },
         // The node could not set up the virtual network of its containers.
-        NetworkLimit::NoSwitch { reason } => Problem::NodeNetworkFails { node, why: reason },
+        NodeTrouble::NoSwitch { reason } => Problem::NodeNetworkFails { node, why: reason },
         // A limit that concerns clients outside the cluster, which describes itself.
-        NetworkLimit::Visitors(VisitorProblem::Limit(limit)) => limit.problem(node),
-        NetworkLimit::Visitors(VisitorProblem::Restart)
-        | NetworkLimit::FailingSite(_)
-        | NetworkLimit::NoAddress { .. }
-        | NetworkLimit::PortInUse(_) => return None,
+        NodeTrouble::Visitors(VisitorProblem::Limit(limit)) => limit.problem(node),
+        NodeTrouble::Visitors(VisitorProblem::Restart)
+        | NodeTrouble::FailingSite(_)
+        | NodeTrouble::NoAddress { .. }
+        | NodeTrouble::PortInUse(_) => return None,
     })
 }
