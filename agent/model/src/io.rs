@@ -19,7 +19,7 @@ use super::{
     network::{
         certificate::{CertificateCall, CertificateResult},
         dns::DnsCall,
-        ingress::{FailingSite, IngressTable, VisitorProblem},
+        ingress::IngressTable,
         link::LinkTable,
     },
     projects::{
@@ -35,12 +35,11 @@ use super::{
         container::Image,
         docker::DockerObservation,
         drain_order::DrainOrders,
-        log_drain::DrainProblem,
         runner::OldProcess,
         sleep::{SleepStatus, WakeDemand},
         task::{NodeOrders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
     },
-    trouble::NodeTrouble,
+    trouble::{NodeTrouble, TroubleSource},
     volumes::{
         backup_options::PlainBackup,
         copies::{
@@ -288,20 +287,11 @@ pub enum Input {
     /// The processes of this node that run a different program than the daemon. Sent soon after the
     /// start, and after each change.
     OldProcesses(Vec<OldProcess>),
-    /// All limits at which this node refuses connections now. Sent after each change.
-    NetworkLimits(Vec<NodeTrouble>),
+    /// All troubles that one part of this node has now. Sent after each change.
+    Troubles(TroubleSource, Vec<NodeTrouble>),
     ShareTrouble(crate::cluster::share::ShareProblem),
-    /// Why `discod ingress` currently refuses or drops clients. Sent after each change.
-    VisitorTroubles(Vec<VisitorProblem>),
-    /// The services that fail nearly all their requests at this node. Sent after each change.
-    FailingSites(Vec<FailingSite>),
     /// The answer to `Effect::AwaitRelease`.
     Released(TaskNumber),
-    /// Why the logs of this service are not delivered. Replaces the earlier list for this service.
-    DrainTroubles {
-        service: String,
-        troubles: Vec<DrainProblem>,
-    },
     /// What this node sees of its Docker.
     Docker(Box<DockerObservation>),
     /// Which tasks of this node must sleep or wake.

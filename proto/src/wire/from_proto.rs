@@ -25,13 +25,10 @@ use disco_model::{
     },
     command::Command,
     machines::instance::InstanceDesired,
-    network::{
-        certificate::CertificateAuthority,
-        ingress::{FailingSite, VisitorLimit, VisitorProblem},
-    },
+    network::certificate::CertificateAuthority,
     projects::{builds::BuildOrder, permissions::Permissions},
     query::{ManagerContact, NodeReport, Principal, Query, WriteOp},
-    services::{container::Image, log_drain::DrainProblem, runner::OldProcess},
+    services::{container::Image, runner::OldProcess},
     trouble::NodeTrouble,
     volumes::volume::VolumeChange,
 };
@@ -348,7 +345,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<NodeReport, St
             .network_limits
             .iter()
             .take(NETWORK_LIMITS_MAX)
-            .filter_map(|bytes| network_limit(bytes))
+            .filter_map(|bytes| trouble(bytes))
             .collect(),
         docker: codec::decode(&request.docker).ok(),
         memory_use: memory_use(&request.memory_use),
@@ -383,48 +380,15 @@ fn condition(bytes: &[u8]) -> Option<disco_model::cluster::condition::NodeCondit
     Some(condition)
 }
 
-/// Decodes a network problem that a node reports, such as a port that is in use. Truncates its
+/// Decodes a trouble that a node reports, such as a port that is in use. Truncates its
 /// texts and removes control characters, because the leader stores them. Returns `None` if the data
 /// cannot be decoded, as when only a later release knows the problem.
-fn network_limit(bytes: &[u8]) -> Option<NodeTrouble> {
-    Some(match codec::decode(bytes).ok()? {
-        NodeTrouble::PortInUse(mut conflict) => {
-            conflict.holder = cut(conflict.holder);
-            conflict.port.target = cut(conflict.port.target);
-            conflict.port.at = conflict.port.at.map(cut);
-            NodeTrouble::PortInUse(conflict)
-        }
-        NodeTrouble::PortClosed(why) => NodeTrouble::PortClosed(cut(why)),
-        NodeTrouble::Link { service, target, max } => {
-            NodeTrouble::Link { service: cut(service), target: cut(target), max }
-        }
-        // A service's logs do not reach their external destination (the log drain).
-        NodeTrouble::Drain(service, DrainProblem::Fails { reason: why }) => {
-            NodeTrouble::Drain(cut(service), DrainProblem::Fails { reason: cut(why) })
-        }
-        NodeTrouble::Drain(service, dropped @ DrainProblem::Dropped { .. }) => {
-            NodeTrouble::Drain(cut(service), dropped)
-        }
-        NodeTrouble::FailingSite(site) => {
-            NodeTrouble::FailingSite(FailingSite { service: cut(site.service), ..site })
-        }
-        // The node's container network does not work.
-        NodeTrouble::NoSwitch { reason: why } => NodeTrouble::NoSwitch { reason: cut(why) },
-        NodeTrouble::NoAddress { at } => NodeTrouble::NoAddress { at: cut(at) },
-        // The reverse proxy for outside clients (visitors) has reached a limit.
-        NodeTrouble::Visitors(VisitorProblem::Limit(limit)) => {
-            NodeTrouble::Visitors(VisitorProblem::Limit(match limit {
-                VisitorLimit::Share(service) => VisitorLimit::Share(cut(service)),
-                VisitorLimit::Address(address) => VisitorLimit::Address(cut(address)),
-                VisitorLimit::Memory | VisitorLimit::Files => limit,
-            }))
-        }
-        // These have no texts: a restart of the reverse proxy, a full connection table in the
-        // kernel, and a proxy's limit.
-        limit @ (NodeTrouble::Visitors(VisitorProblem::Restart)
-        | NodeTrouble::Table { .. }
-        | NodeTrouble::Proxy { .. }) => limit,
-    })
+fn trouble(bytes: &[u8]) -> Option<NodeTrouble> {
+    let mut trouble: NodeTrouble = codec::decode(bytes).ok()?;
+    for text in trouble.texts() {
+        *text = cut(std::mem::take(text));
+    }
+    Some(trouble)
 }
 
 /// Limits on a node's report of helper processes that still run the executable from before an

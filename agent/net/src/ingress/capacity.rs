@@ -331,7 +331,7 @@ impl IngressCapacity {
             bytes_max: self.max.bytes as u64,
             refused: self.refused.get(),
             reached,
-            failing_sites: Vec::new(),
+            ..VisitorLoad::default()
         }
     }
 }

@@ -20,8 +20,9 @@ use crate::{
     links::Links,
 };
 use disco_model::{
-    network::ingress::{FailingSite, IngressTable, VisitorLoad, VisitorProblem},
+    network::ingress::{IngressTable, VisitorLoad},
     services::{runner::ResidentProcess, task::TaskNumber},
+    trouble::NodeTrouble,
 };
 use disco_os::{descriptor, frame, helpers};
 use minicbor::Decode;
@@ -147,14 +148,10 @@ impl Ingress {
         self.ask(Message::Load { follow: false }).await
     }
 
-    /// Watches for problems that affect visitors, and calls `report` with each new list of
-    /// the node's problems, and `report_sites` with each new list of failing sites. Never returns.
-    pub async fn watch_troubles(
-        self,
-        report: impl Fn(Vec<VisitorProblem>),
-        report_sites: impl Fn(Vec<FailingSite>),
-    ) {
-        self.supervisor.role.watch.run(&self.supervisor.setup, report, report_sites).await;
+    /// Watches for troubles that affect visitors, and calls `report` with each new list of them.
+    /// Never returns.
+    pub async fn watch_troubles(self, report: impl Fn(Vec<NodeTrouble>)) {
+        self.supervisor.role.watch.run(&self.supervisor.setup, report).await;
     }
 
     /// Waits until this node sends no more requests to a leaving task, and has none in progress.

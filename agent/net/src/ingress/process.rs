@@ -69,7 +69,7 @@ async fn housekeep_until_unneeded(
     watchdog: Option<Watchdog>,
     may_keep_running: impl Fn() -> bool,
 ) {
-    let mut announced = (Vec::new(), Vec::new());
+    let mut announced = Vec::new();
     let mut peak_bytes = 0;
     let mut was_quiet = false;
     let mut unneeded_rounds = 0;
@@ -95,13 +95,12 @@ async fn housekeep_until_unneeded(
             events::wake_all_timers();
         }
 
-        // Tell the daemon if there is a change in which limits have been reached, or in which sites
-        // are failing.
+        // Tell the daemon if the troubles have changed, such as the limits that were reached.
         shared.requests.age_failures(events::now_ms());
         let load = shared.load();
-        let problems = (load.reached, load.failing_sites);
-        if problems != announced {
-            announced = problems;
+        let troubles = load.troubles();
+        if troubles != announced {
+            announced = troubles;
             control.announce_load();
         }
         was_quiet = load.connections == 0 && !has_task_connections;

@@ -5,8 +5,9 @@ use super::messages::Message;
 use crate::lifecycle::ProcessSetup;
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    network::ingress::{FailingSite, VisitorLoad, VisitorProblem},
+    network::ingress::{VisitorLoad, VisitorProblem},
     services::runner::ResidentProcess,
+    trouble::NodeTrouble,
 };
 use disco_os::frame;
 use futures_lite::FutureExt;
@@ -55,21 +56,14 @@ impl IngressWatch {
         }
     }
 
-    /// Reports the ingress's problems whenever they change. Never returns.
-    ///
-    /// `report` is told whether the process has crashed recently, and which limits (such as memory)
-    /// currently make it refuse clients. `report_sites` gets the failing sites.
-    pub(super) async fn run(
-        &self,
-        setup: &ProcessSetup,
-        report: impl Fn(Vec<VisitorProblem>),
-        report_sites: impl Fn(Vec<FailingSite>),
-    ) {
-        // The two kinds of problem are updated separately, and reported together.
+    /// Reports the ingress's troubles whenever they change: a recent crash, and those that the
+    /// process reports with its load. Never returns.
+    pub(super) async fn run(&self, setup: &ProcessSetup, report: impl Fn(Vec<NodeTrouble>)) {
+        // The two lists are updated separately, and reported together.
         const RESTARTS: usize = 0;
-        const LIMITS: usize = 1;
+        const LOAD: usize = 1;
         let lists = Mutex::new([Vec::new(), Vec::new()]);
-        let set = |index: usize, list: Vec<VisitorProblem>| {
+        let set = |index: usize, list: Vec<NodeTrouble>| {
             let mut lists = lists.lock().unwrap_or_else(PoisonError::into_inner);
             if lists[index] != list {
                 lists[index] = list;
@@ -81,7 +75,7 @@ impl IngressWatch {
         let (_, restart_events) = &self.restarts;
         let restarts = async {
             while restart_events.recv().await.is_ok() {
-                set(RESTARTS, vec![VisitorProblem::Restart]);
+                set(RESTARTS, vec![NodeTrouble::Visitors(VisitorProblem::Restart)]);
                 async_io::Timer::after(RESTART_REPORT_DURATION).await;
                 // The report has also covered any further restart during the wait.
                 let _ = restart_events.try_recv();
@@ -89,19 +83,7 @@ impl IngressWatch {
             }
         };
 
-        // The process itself sends updates with the limits that it has reached and the failing
-        // sites.
-        let mut reported_sites = Vec::new();
-        let loads = self.subscribe_to_load(
-            setup,
-            |VisitorLoad { reached: reached_limits, failing_sites, .. }| {
-                set(LIMITS, reached_limits.into_iter().map(VisitorProblem::Limit).collect());
-                if failing_sites != reported_sites {
-                    reported_sites.clone_from(&failing_sites);
-                    report_sites(failing_sites);
-                }
-            },
-        );
+        let loads = self.subscribe_to_load(setup, |load| set(LOAD, load.troubles()));
         restarts.or(loads).await;
     }
 

@@ -47,6 +47,7 @@ use disco_model::{
     io::{Input, Keyring, StoredState},
     query::ManagerAddress,
     services::runner::NodeInfo,
+    trouble::TroubleSource,
 };
 use disco_net::{ingress::Ingress, links, links::Links};
 use disco_os::syscall;
@@ -479,25 +480,12 @@ fn spawn_proxy_watchers(
     handle: &ReplicaHandle,
     spawner: &Spawner,
 ) {
-    // Report the connection limits that `links` has reached.
-    let replica_handle = handle.clone();
-    spawner
-        .0
-        .spawn(
-            links
-                .clone()
-                .watch_limits(move |limits| replica_handle.report(Input::NetworkLimits(limits))),
-        )
-        .detach();
-    let replica_handle = handle.clone();
-    let sites_handle = handle.clone();
-    // Report when the ingress crashes or refuses visitors, and which sites fail nearly all
-    // requests.
-    let troubles = ingress.clone().watch_troubles(
-        move |list| replica_handle.report(Input::VisitorTroubles(list)),
-        move |list| sites_handle.report(Input::FailingSites(list)),
-    );
-    spawner.0.spawn(troubles).detach();
+    let reporter = |source: TroubleSource| {
+        let handle = handle.clone();
+        move |troubles| handle.report(Input::Troubles(source.clone(), troubles))
+    };
+    spawner.0.spawn(links.clone().watch_limits(reporter(TroubleSource::Links))).detach();
+    spawner.0.spawn(ingress.clone().watch_troubles(reporter(TroubleSource::Ingress))).detach();
 }
 
 /// Starts the connection to the runner. The returned runtime reports the tasks that this node

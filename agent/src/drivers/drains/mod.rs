@@ -20,6 +20,7 @@ use disco_model::{
         drain_order::{DrainOrder, DrainOrders},
         log_drain::DrainProblem,
     },
+    trouble::{NodeTrouble, TroubleSource},
 };
 use disco_net::ingress::Ingress;
 use disco_runner::task_logs::Logs;
@@ -110,8 +111,10 @@ impl Drains {
         }
     }
 
-    fn report(&self, service: &str, troubles: Vec<DrainProblem>) {
-        self.replica.report(Input::DrainTroubles { service: service.to_owned(), troubles });
+    fn report(&self, service: &str, problems: Vec<DrainProblem>) {
+        let trouble = |problem| NodeTrouble::Drain(service.to_owned(), problem);
+        let troubles = problems.into_iter().map(trouble).collect();
+        self.replica.report(Input::Troubles(TroubleSource::Drain(service.to_owned()), troubles));
     }
 
     fn lock_inboxes(&self) -> MutexGuard<'_, Mail> {

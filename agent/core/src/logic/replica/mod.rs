@@ -433,13 +433,8 @@ impl Replica {
             }
             Input::OldProcesses(list) => self.contact.old_processes.set(list),
             Input::ShareTrouble(trouble) => self.config.offer.problem = trouble,
-            Input::NetworkLimits(list) => self.handle_network_limits(list),
-            Input::DrainTroubles { service, troubles } => {
-                self.handle_drain_troubles(&service, troubles)
-            }
-            Input::FailingSites(list) => self.handle_failing_sites(list),
+            Input::Troubles(source, list) => self.handle_troubles(&source, list),
             Input::Released(task) => self.handle_released(task),
-            Input::VisitorTroubles(list) => self.handle_visitor_troubles(list),
             Input::Docker(seen) => {
                 if self.state.docker_change(self.config.node, Some(&seen)).is_some() {
                     self.plan_soon();

@@ -22,7 +22,7 @@ use disco_model::{
     query::{Answer, LogFacts, NodeReport},
     report::DOUBLED,
     services::task::{NodeOrders, TableEditions},
-    trouble::NodeTrouble,
+    trouble::TroubleSource,
     volumes::volume::VolumeChange,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -549,9 +549,7 @@ fn clear_claims_about_cluster(report: &mut NodeReport) {
     report.docker = None;
     report.unreachable_managers.clear();
     report.conditions.retain(|condition| !matches!(condition, NodeCondition::CannotReach(_)));
-    report
-        .troubles
-        .retain(|limit| !matches!(limit, NodeTrouble::Visitors(_) | NodeTrouble::FailingSite(_)));
+    report.troubles.retain(|trouble| trouble.source() != TroubleSource::Ingress);
     // The leader computes with the device's clock.
     report.wall_ms = report.wall_ms.min(1 << 48);
 }

@@ -21,7 +21,7 @@ use disco_model::{
         Answer, NodeReport, Principal, Query, QueryResult, Request, StatusView, WriteOp,
         WriteResult,
     },
-    trouble::NodeTrouble,
+    trouble::{NodeTrouble, TroubleSource},
 };
 use std::collections::BTreeMap;
 
@@ -413,7 +413,7 @@ fn a_limit_of_a_nodes_network_is_a_problem_as_long_as_the_node_reports_it() {
     for limits in [vec![NodeTrouble::Table { max: 8192 }], vec![]] {
         let wall = world.now.wall;
         report_of(&mut world, 2, 1 << 30, wall, |report| report.troubles.clone_from(&limits));
-        world.input(disco_model::io::Input::NetworkLimits(limits.clone()));
+        world.input(disco_model::io::Input::Troubles(TroubleSource::Links, limits.clone()));
         let problems = status(&mut world).problems;
         let full = problems
             .iter()
@@ -434,13 +434,12 @@ fn a_limit_for_visitors_is_a_problem_while_it_lasts_and_one_event() {
             addresses
                 .iter()
                 .map(|address| VisitorProblem::Limit(VisitorLimit::Address((*address).into())))
+                .map(NodeTrouble::Visitors)
         };
         let wall = world.now.wall;
-        report_of(&mut world, 2, 1 << 30, wall, |report| {
-            report.troubles = troubles().map(NodeTrouble::Visitors).collect()
-        });
-        world.input(disco_model::io::Input::VisitorTroubles(troubles().collect()));
-        world.input(disco_model::io::Input::NetworkLimits(Vec::new()));
+        report_of(&mut world, 2, 1 << 30, wall, |report| report.troubles = troubles().collect());
+        world.input(disco_model::io::Input::Troubles(TroubleSource::Ingress, troubles().collect()));
+        world.input(disco_model::io::Input::Troubles(TroubleSource::Links, Vec::new()));
         world.advance(1_000);
         let status = status(&mut world);
         let full = status

@@ -19,6 +19,7 @@ use disco_model::{
     projects::{change::ProjectChange, project::ProjectName},
     query::{Principal, Query, WriteOp},
     services::{service::ServiceSpec, sleep::WakeDemand},
+    trouble::{NodeTrouble, TroubleSource},
 };
 
 /// Returns the revision of each route, as the first node gets it.
@@ -93,7 +94,7 @@ fn a_failing_site_is_a_problem_that_changes_nothing_and_ends_with_a_deploy_or_a_
     let report = |world: &mut World| {
         let revision = revisions(world.replica.state())[0].expect("the service runs");
         let site = FailingSite { service: "web".into(), revision, percent: 97 };
-        world.input(Input::FailingSites(vec![site]));
+        world.input(Input::Troubles(TroubleSource::Ingress, vec![NodeTrouble::FailingSite(site)]));
     };
     let failing = |world: &mut World| {
         let mut problems = world.status(Query::Status).problems;
@@ -103,8 +104,8 @@ fn a_failing_site_is_a_problem_that_changes_nothing_and_ends_with_a_deploy_or_a_
 
     let before = (world.replica.state().services.clone(), world.replica.state().events.clone());
     report(&mut world);
-    world.input(Input::NetworkLimits(Vec::new()));
-    world.input(Input::VisitorTroubles(Vec::new()));
+    world.input(Input::Troubles(TroubleSource::Links, Vec::new()));
+    world.input(Input::Troubles(TroubleSource::Drain("web".into()), Vec::new()));
     world.advance(10_000);
     assert_eq!(failing(&mut world), [Problem::RequestsFail { service: "web".into(), percent: 97 }]);
     let state = world.replica.state();
@@ -130,7 +131,7 @@ fn a_sleeping_site_is_no_problem() {
     let is_failing_after_report = |world: &mut World| {
         let revision = revisions(world.replica.state())[0].expect("the service counts as running");
         let site = FailingSite { service: "web".into(), revision, percent: 100 };
-        world.input(Input::FailingSites(vec![site]));
+        world.input(Input::Troubles(TroubleSource::Ingress, vec![NodeTrouble::FailingSite(site)]));
         let problems = world.status(Query::Status).problems;
         problems.iter().any(|problem| matches!(problem, Problem::RequestsFail { .. }))
     };

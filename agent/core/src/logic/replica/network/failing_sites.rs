@@ -40,8 +40,7 @@ impl Replica {
         percents.into_iter().map(problem).collect()
     }
 
-    /// Returns all nodes' reports of failing sites. A node sends these in one list with its other
-    /// network troubles, whose type is `NodeTrouble`.
+    /// Returns all nodes' reports of failing sites.
     fn failing_site_reports(&self) -> Vec<&FailingSite> {
         self.troubles()
             .flat_map(|(_node, troubles)| troubles)
