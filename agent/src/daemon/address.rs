@@ -43,8 +43,10 @@ pub(super) fn at_start(
         Err(error) => error,
     };
 
-    let last = last.and_then(|address| address.parse::<SocketAddr>().ok());
-    let Some(mut last) = last.filter(|_| has_identity) else { return Err(error) };
+    let mut last = match last.map(|address| address.parse::<SocketAddr>()) {
+        Some(Ok(last)) if has_identity => last,
+        _ => return Err(error),
+    };
     last.set_port(config.listen.port());
     // The default of `listen` follows from the machine's addresses, and is IPv4 if it has none.
     if last.is_ipv6() && config.listen.ip().is_unspecified() {

@@ -66,8 +66,9 @@ impl FleetMember {
         data_dir: &DataDir,
         identity: &mut Identity,
     ) -> Result<Option<FleetMember>, KeysError> {
-        let Some(mut record) = files.device_record()?.filter(|_| identity.is_device) else {
-            return Ok(None);
+        let mut record = match files.device_record()? {
+            Some(record) if identity.is_device => record,
+            _ => return Ok(None),
         };
         if let Some(readmission) = record.readmission.take() {
             files.save_certificates(&readmission.certificate, &record.trust.ca.0)?;

@@ -126,7 +126,10 @@ impl Peers {
     /// If `node` is a device, returns a queue that passes requests for callbacks on to it.
     pub(super) fn device_callback_requests(&self, node: NodeId) -> Option<Sender<CallbackId>> {
         let lines = self.standby();
-        let (local_node, _) = lines.known.as_ref().filter(|_| lines.is_device(node))?;
+        if !lines.is_device(node) {
+            return None;
+        }
+        let (local_node, _) = lines.known.as_ref()?;
         let (sender, requests) = async_channel::bounded(1);
         self.spawn(self.clone().pass_on_callback_requests(node, *local_node, requests));
         Some(sender)

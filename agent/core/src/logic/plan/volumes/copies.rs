@@ -287,10 +287,14 @@ fn batches<'a>(
             && state.repository(job.repository).is_some_and(|it| it.is_large.is_none())
     };
     // Older versions count too, because they still run during the backup before an update.
-    let nodes =
-        device.into_iter().chain(state.servers().filter(|_| device.is_none()).map(|it| it.id));
-    let running =
-        nodes.flat_map(|node| state.tasks.on(node)).filter_map(|task| state.spec_on_node_of(task));
+    let nodes = match device {
+        Some(device) => vec![device],
+        None => state.servers().map(|it| it.id).collect(),
+    };
+    let running = nodes
+        .into_iter()
+        .flat_map(|node| state.tasks.on(node))
+        .filter_map(|task| state.spec_on_node_of(task));
     for spec in state.services.values().map(|service| Cow::Borrowed(service.spec())).chain(running)
     {
         let written = spec.writable_mounts();

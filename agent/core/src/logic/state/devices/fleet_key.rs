@@ -61,8 +61,9 @@ impl State {
         if statement.cluster != self.cluster || statement.ca.0 != self.newest_ca() {
             return Err(("stale", "the statement does not name this cluster and its newest CA"));
         }
-        let Some(fleet) = self.fleet.as_mut().filter(|_| statement.signature.len() == 64) else {
-            return Err(("invalid", "the statement is not signed with a fleet key"));
+        let fleet = match &mut self.fleet {
+            Some(fleet) if statement.signature.len() == 64 => fleet,
+            _ => return Err(("invalid", "the statement is not signed with a fleet key")),
         };
         if statement.number <= fleet.number {
             return Err(("stale", "the cluster has a newer statement"));

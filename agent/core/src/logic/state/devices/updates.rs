@@ -85,7 +85,8 @@ impl State {
         let earlier = service.former.as_ref().map(|it| it.version).or(service.last_completed);
         let is_deployed = service.rollout == Rollout::Done
             || (service.rollout == Rollout::InProgress && service.has_resumed_rollout());
-        let version = earlier.filter(|_| !is_deployed).unwrap_or(service.version);
+        let version =
+            if is_deployed { service.version } else { earlier.unwrap_or(service.version) };
         let former = is_needed.then(|| Box::new(FormerVersion { version, restarts_up_to: None }));
         self.services.entry(name.into()).and_modify(|service| service.former = former);
     }

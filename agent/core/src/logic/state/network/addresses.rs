@@ -56,7 +56,9 @@ impl State {
         for task in self.tasks.values_mut().filter(|task| !devices.contains(&task.node)) {
             task.address = None;
         }
-        if let Some(mut book) = old_book.filter(|_| !devices.is_empty()) {
+        if let Some(mut book) = old_book
+            && !devices.is_empty()
+        {
             book.ordinals.retain(|task, _| self.tasks.get(task).is_some());
             self.addresses = Some(book);
         }
