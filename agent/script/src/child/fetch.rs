@@ -12,10 +12,11 @@ use std::{
 
 use base64::Engine as _;
 use flate2::read::{MultiGzDecoder, ZlibDecoder};
+use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use ureq::{Body, http::Response};
-use url::{Host, Url, form_urlencoded};
+use url::{Host, Url};
 
 use super::{
     channel::THREAD_STACK_BYTES,
@@ -139,13 +140,9 @@ fn take_login(url: &mut Url) -> Option<String> {
     if url.username().is_empty() && url.password().is_none() {
         return None;
     }
-    // Decode the login as the value in a query string `=VALUE`. `+` and `&` are special only in a
-    // query, so escape them first.
-    let query = format!("={}:{}", url.username(), url.password().unwrap_or_default());
-    let query = query.replace('+', "%2B").replace('&', "%26");
+    let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
     url.set_username("").and(url.set_password(None)).ok()?;
-    let (_empty_name, login) = form_urlencoded::parse(query.as_bytes()).next()?;
-    Some(login.into_owned())
+    Some(percent_decode_str(&login).decode_utf8_lossy().into_owned())
 }
 
 impl Prepared {

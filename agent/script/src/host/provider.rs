@@ -15,6 +15,7 @@ use std::{
 };
 
 use futures_lite::future::or;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -23,6 +24,18 @@ use crate::{
     error::format_duration,
     frame::{Arg, Modules},
 };
+
+/// The characters that JavaScript's `encodeURIComponent` encodes.
+const URI_COMPONENT: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'!')
+    .remove(b'~')
+    .remove(b'*')
+    .remove(b'\'')
+    .remove(b'(')
+    .remove(b')');
 
 /// The time limit of a call. It is shorter than the three minutes after which the leader repeats a
 /// call.
@@ -156,15 +169,7 @@ impl ProviderScript {
     /// Redacts the token from a text, in its plain and its percent-encoded form.
     fn without_token(&self, text: &str) -> String {
         let token = &self.module.token;
-        // Encode the token as `encodeURIComponent` does.
-        let escape = |b: u8| {
-            if b.is_ascii_alphanumeric() || b"-_.!~*'()".contains(&b) {
-                char::from(b).into()
-            } else {
-                format!("%{b:02X}")
-            }
-        };
-        let in_url: String = token.bytes().map(escape).collect();
+        let in_url = utf8_percent_encode(token, URI_COMPONENT).to_string();
         if token.is_empty() {
             text.to_owned()
         } else {

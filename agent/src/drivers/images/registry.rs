@@ -15,6 +15,7 @@ use super::{
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use disco_http::host_of;
 use disco_model::base::{digest::Digest, limits::IMAGE_MANIFEST_BYTES_MAX};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use std::{
     collections::BTreeMap,
@@ -462,13 +463,9 @@ impl Challenge {
 
 /// Encodes a value for the query of a URL (RFC 3986, section 2.1).
 fn encode(text: &str) -> String {
-    let letter = |byte: u8| match byte {
-        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
-            char::from(byte).to_string()
-        }
-        _ => format!("%{byte:02X}"),
-    };
-    text.bytes().map(letter).collect()
+    const RESERVED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, RESERVED).to_string()
 }
 
 #[cfg(test)]
