@@ -6,6 +6,7 @@ use disco_model::{
     volumes::copies::{Repository, RepositoryLocation},
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// A volume keeps two repositories: `newest`, and the most useful other one.
     ///

@@ -70,6 +70,7 @@ const FORMER: [(&str, &str); 25] = [
     ("no volume in the trash has the number ", "no given-up volume has the number "),
 ];
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     pub(in crate::logic) fn stored_sentence(&self, sentence: &str) -> String {
         if self.allows(levels::USUAL_WORDS) {

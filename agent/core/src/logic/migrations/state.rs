@@ -8,6 +8,7 @@ use disco_model::{
 };
 use std::collections::BTreeSet;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Events and refusals are part of the state, so all members must write the same text. Returns
     /// the new wording `text` once command feature level 7 is allowed. Until then, returns

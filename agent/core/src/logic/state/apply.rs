@@ -70,6 +70,7 @@ impl CommandOutcome {
     }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Applies the log entry at `index`, which was written by the leader of `term`. Returns the
     /// index at which the command took effect, and its outcome. A client's retry of a request is

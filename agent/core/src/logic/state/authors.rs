@@ -12,6 +12,7 @@ use disco_model::{
     topic::CommandTopic,
 };
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns the name of the administrator whose key has sent a request, to be stored in its log
     /// entry. Returns `None` for any other sender, or while the log cannot hold authors yet.
@@ -19,7 +20,10 @@ impl State {
         let admin = self.admins.as_ref()?.find(sender?)?;
         self.all_members_support(levels::EVENT_AUTHORS).then(|| admin.name.clone())
     }
+}
 
+/// Frozen: replaying the log can call these methods.
+impl State {
     /// Runs a command, and names `author`, the administrator who sent it, in the events that it
     /// adds.
     ///

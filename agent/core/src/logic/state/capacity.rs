@@ -93,6 +93,7 @@ const BEFORE: Capacity = Capacity {
     public_names: 256,
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     pub(crate) fn capacity(&self) -> &'static Capacity {
         // The volumes of removed devices stay, and may exceed the usual limits.

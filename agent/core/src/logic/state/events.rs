@@ -18,6 +18,7 @@ use disco_model::{
 };
 use std::{cmp::Reverse, collections::BTreeMap};
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     pub(crate) fn voters_changed(&mut self, voters: &[MemberId]) {
         if self.allows(levels::MANAGER_EVENTS) {

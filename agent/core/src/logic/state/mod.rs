@@ -3,6 +3,12 @@
 //! The state changes one log entry at a time (see `apply.rs`), except in a cluster's recovery or
 //! its restore from a backup. The state never reads a clock: its time is the time stamp in the log
 //! entry. The encoded state is the snapshot from which new members start.
+//!
+//! Members of different releases apply the same log, and a restart replays entries of earlier
+//! releases. So whatever replay can call is *frozen*: at an existing feature level, its results
+//! must never change, and a new rule waits for `State::allows`. All other methods of `State`, such
+//! as the queries for the status and the plan, may change freely. The two groups are in separate
+//! `impl` blocks, whose doc comments say which is which. The test program `house` checks that.
 
 mod apply;
 mod authors;
@@ -255,6 +261,7 @@ pub struct KvRecord {
     pub version: u64,
 }
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// The first state of a new cluster with one node: `node` is Raft member 1 and, if a provider
     /// created its machine, instance 1.
@@ -330,7 +337,10 @@ impl State {
             ..State::default()
         }
     }
+}
 
+/// Frozen: replaying the log can call these methods.
+impl State {
     pub fn encode(&self) -> Vec<u8> {
         codec::encode(self)
     }

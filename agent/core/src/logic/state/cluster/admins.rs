@@ -22,6 +22,7 @@ use disco_model::{
 /// Room for the number that makes a name unique.
 const SUFFIX_BYTES_MAX: usize = 4;
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns what every node needs to check an administrator's certificate: the accepted keys,
     /// which include those of deploy certificates, and the revoked ids. Returns `None` if the
@@ -39,7 +40,10 @@ impl State {
             unlisted: self.stamp_ms < admins.unlisted_until_ms,
         })
     }
+}
 
+/// Frozen: replaying the log can call these methods.
+impl State {
     /// Records that the administrator with this `key` gets a certificate, and returns the name
     /// under which they are listed. A new key is added to the list, with a number after its `name`
     /// if that name is taken. `scope` limits what the certificate permits.

@@ -32,6 +32,7 @@ fn may_still_join(instance: &InstanceRecord) -> bool {
     !instance.ended() && (is_launch_unanswered || is_booting)
 }
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns the certificate authorities (CAs) that every node must trust now, and the
     /// administrators that it must admit. During a CA rotation there are two CAs, the old one
@@ -60,7 +61,10 @@ impl State {
             statements: self.fleet.as_ref().map(|fleet| fleet.statements.clone()),
         }
     }
+}
 
+/// Frozen: replaying the log can call these methods.
+impl State {
     /// The certificate of the CA that is taking over, or else of the only one.
     pub(in crate::logic::state) fn newest_ca(&self) -> &[u8] {
         match &self.rotation {

@@ -6,6 +6,7 @@ use crate::logic::{
 };
 use disco_model::{base::ids::NodeId, cluster::node::MachineBoot, command::Command};
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns the command to propose if a node reports another boot than its record has.
     pub(crate) fn boot_change(&self, node: NodeId, boot: Option<MachineBoot>) -> Option<Command> {
@@ -14,7 +15,10 @@ impl State {
         (is_new && self.all_members_support(levels::BOOT_EVENTS))
             .then_some(Command::NodeBoot { node, boot })
     }
+}
 
+/// Frozen: replaying the log can call these methods.
+impl State {
     /// Stores the id of the current boot of a node's machine, and adds the event `node.booted` if
     /// it replaces another id.
     pub(in crate::logic::state) fn record_boot(

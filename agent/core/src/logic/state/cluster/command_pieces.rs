@@ -17,6 +17,7 @@ pub(crate) fn into_pieces(command: &Command, size: usize) -> Vec<Command> {
     (0..).step_by(size).zip(whole.chunks(size)).map(piece).collect()
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Reassembles a large command that was split over several log entries. Returns the command to
     /// apply for this entry: the reassembled one after its last piece, or `command` itself if it is

@@ -5,6 +5,7 @@
 
 use crate::logic::{levels, state::State};
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Raises the feature level to `new_level`, and converts the records for each feature that this
     /// turns on. Does nothing if the state has that level already.

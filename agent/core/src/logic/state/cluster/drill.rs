@@ -25,11 +25,39 @@ const SOCKET_FOLDERS: [&str; 4] = ["/run", "/var/run", "/dev", "/proc"];
 /// Many files mount these without `:ro`, and no program writes to them.
 const CLOCK_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     pub(crate) fn is_drill(&self) -> bool {
         self.drill == Some(true)
     }
 
+    /// If the cluster is a recovery drill and a task of this spec could act on the outside world,
+    /// returns a message that says why the task does not start. Otherwise returns `None`.
+    pub(crate) fn excluded_from_drill(&self, spec: &ServiceSpec) -> Option<String> {
+        if !self.is_drill() {
+            return None;
+        }
+        let through_shared_network = || {
+            let owner = self.services.get(spec.network_owner()?)?;
+            Some(format!(
+                "shares the network of {}, which {}",
+                owner.name,
+                isolation_breach(owner.spec())?
+            ))
+        };
+        isolation_breach(spec)
+            .or_else(through_shared_network)
+            .map(|reason| format!("it does not run in a drill, because it {reason}"))
+    }
+
+    /// Keeps the commands in a drill's text from working when pasted in the original's folder.
+    pub(crate) fn point_commands_at_drill(&self, text: String) -> String {
+        if self.is_drill() { text.replace("`disco ", "`disco --dir DRILL ") } else { text }
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Turns the state of a cluster backup into that of a drill: a restored cluster that tests the
     /// backups, and must not affect the original cluster or the outside world. Removes its
     /// devices, settings, certificates, DNS names and backup options, and isolates its services.
@@ -108,25 +136,6 @@ impl State {
         names
     }
 
-    /// If the cluster is a recovery drill and a task of this spec could act on the outside world,
-    /// returns a message that says why the task does not start. Otherwise returns `None`.
-    pub(crate) fn excluded_from_drill(&self, spec: &ServiceSpec) -> Option<String> {
-        if !self.is_drill() {
-            return None;
-        }
-        let through_shared_network = || {
-            let owner = self.services.get(spec.network_owner()?)?;
-            Some(format!(
-                "shares the network of {}, which {}",
-                owner.name,
-                isolation_breach(owner.spec())?
-            ))
-        };
-        isolation_breach(spec)
-            .or_else(through_shared_network)
-            .map(|reason| format!("it does not run in a drill, because it {reason}"))
-    }
-
     pub(crate) fn drill_note(&self) -> Option<String> {
         let origin = self.origin.as_ref()?.cluster;
         self.is_drill().then(|| {
@@ -135,11 +144,6 @@ impl State {
                  delete the drill cluster"
             ))
         })
-    }
-
-    /// Keeps the commands in a drill's text from working when pasted in the original's folder.
-    pub(crate) fn point_commands_at_drill(&self, text: String) -> String {
-        if self.is_drill() { text.replace("`disco ", "`disco --dir DRILL ") } else { text }
     }
 }
 

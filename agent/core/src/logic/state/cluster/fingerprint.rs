@@ -6,6 +6,7 @@
 use crate::logic::state::State;
 use disco_model::base::codec::fingerprint_of;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the hash with which managers compare their states. It leaves out the texts of events
     /// and of remembered refusals, because different builds may word them differently.

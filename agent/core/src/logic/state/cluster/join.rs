@@ -70,6 +70,7 @@ pub(in crate::logic::state) fn new_node_record(
     }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Adds a join token that is valid for `ttl_ms` from now on. Refuses an invalid token, and any
     /// token if the list is full of tokens that are still usable.
@@ -109,15 +110,6 @@ impl State {
         let oldest =
             self.tokens.values().filter(is_unusable).min_by_key(|token| token.created_ms)?;
         Some(oldest.id.clone())
-    }
-
-    /// The token with this key. Also finds tokens for which an earlier build stored only a hash.
-    pub fn token_by_key(&self, key: &TokenKey) -> Option<&TokenRecord> {
-        let has_key = |record: &&TokenRecord| match &record.key {
-            Some(stored) => stored == key,
-            None => token::key_of_hash(&record.hash).as_ref() == Some(key),
-        };
-        self.tokens.values().find(has_key)
     }
 
     /// Admits a new node to the cluster, and consumes one use of its `credential`. The node starts
@@ -244,35 +236,6 @@ impl State {
         }
     }
 
-    /// Returns true if this credential would admit the node now, or if the node was already
-    /// admitted and may repeat its request. This is only a check. It does not use up the
-    /// credential, and `join` makes the final decision.
-    pub(crate) fn would_admit(
-        &self,
-        credential: &JoinCredential,
-        node: NodeId,
-        now_ms: u64,
-    ) -> bool {
-        let joins_again = self
-            .nodes
-            .get(&node)
-            .is_some_and(|existing| matches!(existing.state, NodeState::Joining | NodeState::Lost));
-        if joins_again {
-            return true;
-        }
-        match credential {
-            JoinCredential::Token(id) => self
-                .tokens
-                .get(id)
-                .is_some_and(|token| token.uses_left > 0 && token.expires_ms > now_ms),
-            JoinCredential::Launch(operation) => {
-                self.instances.get(operation).is_some_and(|instance| {
-                    instance.node.is_none() && instance.desired != InstanceDesired::Terminated
-                })
-            }
-        }
-    }
-
     /// Consumes one use of the join token `id`, and returns the highest role that it permits. If
     /// the token defines labels, sets the `joiner`'s labels accordingly.
     ///
@@ -395,6 +358,47 @@ impl State {
         }
         self.forget_trashed_on(id);
         CommandOutcome::Done
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// The token with this key. Also finds tokens for which an earlier build stored only a hash.
+    pub fn token_by_key(&self, key: &TokenKey) -> Option<&TokenRecord> {
+        let has_key = |record: &&TokenRecord| match &record.key {
+            Some(stored) => stored == key,
+            None => token::key_of_hash(&record.hash).as_ref() == Some(key),
+        };
+        self.tokens.values().find(has_key)
+    }
+
+    /// Returns true if this credential would admit the node now, or if the node was already
+    /// admitted and may repeat its request. This is only a check. It does not use up the
+    /// credential, and `join` makes the final decision.
+    pub(crate) fn would_admit(
+        &self,
+        credential: &JoinCredential,
+        node: NodeId,
+        now_ms: u64,
+    ) -> bool {
+        let joins_again = self
+            .nodes
+            .get(&node)
+            .is_some_and(|existing| matches!(existing.state, NodeState::Joining | NodeState::Lost));
+        if joins_again {
+            return true;
+        }
+        match credential {
+            JoinCredential::Token(id) => self
+                .tokens
+                .get(id)
+                .is_some_and(|token| token.uses_left > 0 && token.expires_ms > now_ms),
+            JoinCredential::Launch(operation) => {
+                self.instances.get(operation).is_some_and(|instance| {
+                    instance.node.is_none() && instance.desired != InstanceDesired::Terminated
+                })
+            }
+        }
     }
 }
 

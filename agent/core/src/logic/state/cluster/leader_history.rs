@@ -45,6 +45,7 @@ impl LeaderHistory {
     }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Records that `leader` began to lead at this log `position`. Each record has a hash that also
     /// covers all earlier records, so two members can tell from one hash whether their logs were
@@ -74,6 +75,31 @@ impl State {
             .map_or(0, |(_, digest)| *digest)
     }
 
+    /// Records that the state of the manager `id` differed from the majority's, so that it must set
+    /// its own data aside. `had_writes` says that its log had forked, so it had entries that the
+    /// cluster lacks.
+    pub(in crate::logic::state) fn record_divergence(
+        &mut self,
+        id: NodeId,
+        had_writes: bool,
+    ) -> CommandOutcome {
+        let Some(node) = self.nodes.get(&id).map(|node| node.name.clone()) else {
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
+        };
+        let differed = &mut self.lineage.get_or_insert_default().divergences;
+        differed.retain(|node, _| self.nodes.contains_key(node));
+        differed.insert(id, (self.stamp_ms, had_writes));
+        self.event(
+            "node.differed",
+            &node,
+            &Problem::set_aside(node.clone(), had_writes).to_string(),
+        );
+        CommandOutcome::Done
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Returns true if another Raft member has certainly applied entries that are not part of this
     /// node's log.
     ///
@@ -113,28 +139,6 @@ impl State {
     pub(crate) fn has_forked_from_former(&self, other: &StateFacts, applied: u64) -> bool {
         self.has_forked_from(other, applied)
             || other.epoch == self.epoch && other.is_in_group && other.applied.index >= applied
-    }
-
-    /// Records that the state of the manager `id` differed from the majority's, so that it must set
-    /// its own data aside. `had_writes` says that its log had forked, so it had entries that the
-    /// cluster lacks.
-    pub(in crate::logic::state) fn record_divergence(
-        &mut self,
-        id: NodeId,
-        had_writes: bool,
-    ) -> CommandOutcome {
-        let Some(node) = self.nodes.get(&id).map(|node| node.name.clone()) else {
-            return CommandOutcome::refused("not_found", format!("no node {id}"));
-        };
-        let differed = &mut self.lineage.get_or_insert_default().divergences;
-        differed.retain(|node, _| self.nodes.contains_key(node));
-        differed.insert(id, (self.stamp_ms, had_writes));
-        self.event(
-            "node.differed",
-            &node,
-            &Problem::set_aside(node.clone(), had_writes).to_string(),
-        );
-        CommandOutcome::Done
     }
 
     /// The nodes that had to set their data aside, each with the cluster's time at that moment.

@@ -12,6 +12,7 @@ use disco_model::{
     event::Importance,
 };
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// The command for those of a node's recent kills that have no event yet.
     pub fn memory_kills_change(&self, node: NodeId, kills: &[MemoryKill]) -> Option<Command> {
@@ -19,7 +20,10 @@ impl State {
         (self.allows(levels::MEASURED_MEMORY) && !new.is_empty())
             .then(|| Command::NodeMemoryKills { node, kills: new.to_vec() })
     }
+}
 
+/// Frozen: replaying the log can call these methods.
+impl State {
     /// Adds an event for each out-of-memory kill that a node reports. Nodes repeat their recent
     /// kills in every report, so the time of the last recorded kill is stored to skip the repeats.
     pub(in crate::logic::state) fn node_memory_kills(

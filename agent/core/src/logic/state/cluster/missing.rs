@@ -111,6 +111,7 @@ impl<'a> MissingItem<'a> {
     }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns why the tasks of this spec must not start in a restored cluster, as a code and a
     /// message: something that they need is still missing, or the cluster is a recovery drill from
@@ -126,49 +127,6 @@ impl State {
         let item = *self.missing_items(service, spec).first()?;
         let (reason, _) = item.reason_and_name();
         Some((reason, self.explain_missing(item)))
-    }
-
-    /// Returns a problem for each item that the restored cluster still lacks. Images and folders
-    /// that no service uses are omitted.
-    pub(crate) fn restore_problems(&self) -> Vec<Problem> {
-        if self.missing().is_none() {
-            return Vec::new();
-        }
-        let mut waiting_services: BTreeMap<MissingItem, BTreeSet<&str>> = BTreeMap::new();
-        // Missing nodes and named volumes are listed even if no service waits for them. A volume
-        // whose name starts with `/` is a host path.
-        if self.awaited_nodes() > 0 {
-            waiting_services.entry(MissingItem::Nodes).or_default();
-        }
-        for name in self.missing_volumes().filter(|name| !name.starts_with('/')) {
-            waiting_services.entry(MissingItem::Volume(name)).or_default();
-        }
-        for (service, spec) in self.specs_in_use() {
-            for item in self.missing_items(&service.name, spec) {
-                waiting_services.entry(item).or_default().insert(&service.name);
-            }
-        }
-        let problem = |(item, services): (MissingItem, BTreeSet<&str>)| {
-            let (reason, name) = item.reason_and_name();
-            Problem::Restoring {
-                reason: reason.as_str().into(),
-                name: name.into(),
-                services: services.into_iter().map(str::to_owned).collect(),
-                why: self.explain_missing(item),
-            }
-        };
-        waiting_services.into_iter().map(problem).collect()
-    }
-
-    /// The host paths in use that are not recorded as volumes, and so are in no backup.
-    pub fn unrecorded_paths(&self) -> BTreeSet<String> {
-        self.specs_in_use()
-            // A device keeps its own files through a restore.
-            .filter(|(service, spec)| !self.has_devices_for(&service.name, spec))
-            .flat_map(|(_, spec)| spec.host_paths())
-            .filter(|(path, _)| !exists_on_every_machine(path) && self.volume(path).is_none())
-            .map(|(path, _)| path.to_owned())
-            .collect()
     }
 
     fn missing(&self) -> Option<&Missing> {
@@ -351,12 +309,6 @@ impl State {
         ))
     }
 
-    /// The full names that were pushed to the old cluster, and not to this one yet.
-    pub(crate) fn missing_image_names(&self) -> BTreeSet<String> {
-        let all = self.missing().into_iter().flat_map(|missing| &missing.images);
-        all.filter(|(name, _)| !self.is_pushed(name)).map(|(name, _)| name.clone()).collect()
-    }
-
     /// Removes an image from the list of what a restored cluster lacks: the version with this
     /// `digest`, or all versions if `digest` is `None`. Returns whether anything was removed.
     pub(in crate::logic::state) fn remove_missing_image(
@@ -381,16 +333,6 @@ impl State {
 
     fn missing_volumes(&self) -> impl Iterator<Item = &str> {
         self.volumes().map(|(name, _)| name).filter(|name| self.is_volume_missing(name))
-    }
-
-    /// The missing paths that services only read. They leave the list as soon as they have files.
-    /// A program that writes must not start while a person is still copying its data.
-    pub(crate) fn awaited_paths(&self) -> impl Iterator<Item = &str> {
-        let all = self.missing().into_iter().flat_map(|missing| &missing.paths);
-        all.map(String::as_str).filter(|path| {
-            let mut mounts = self.specs_in_use().flat_map(|(_, spec)| spec.host_paths());
-            mounts.any(|(inner, _)| contains(path, inner)) && !self.is_host_path_written(path)
-        })
     }
 
     fn is_host_path_written(&self, path: &str) -> bool {
@@ -423,6 +365,68 @@ impl State {
     pub(in crate::logic::state) fn refuse_missing(&self, volume: &str) -> CommandOutcome {
         let explanation = self.explain_missing(MissingItem::of_volume(volume));
         CommandOutcome::refused("stale", explanation)
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns a problem for each item that the restored cluster still lacks. Images and folders
+    /// that no service uses are omitted.
+    pub(crate) fn restore_problems(&self) -> Vec<Problem> {
+        if self.missing().is_none() {
+            return Vec::new();
+        }
+        let mut waiting_services: BTreeMap<MissingItem, BTreeSet<&str>> = BTreeMap::new();
+        // Missing nodes and named volumes are listed even if no service waits for them. A volume
+        // whose name starts with `/` is a host path.
+        if self.awaited_nodes() > 0 {
+            waiting_services.entry(MissingItem::Nodes).or_default();
+        }
+        for name in self.missing_volumes().filter(|name| !name.starts_with('/')) {
+            waiting_services.entry(MissingItem::Volume(name)).or_default();
+        }
+        for (service, spec) in self.specs_in_use() {
+            for item in self.missing_items(&service.name, spec) {
+                waiting_services.entry(item).or_default().insert(&service.name);
+            }
+        }
+        let problem = |(item, services): (MissingItem, BTreeSet<&str>)| {
+            let (reason, name) = item.reason_and_name();
+            Problem::Restoring {
+                reason: reason.as_str().into(),
+                name: name.into(),
+                services: services.into_iter().map(str::to_owned).collect(),
+                why: self.explain_missing(item),
+            }
+        };
+        waiting_services.into_iter().map(problem).collect()
+    }
+
+    /// The host paths in use that are not recorded as volumes, and so are in no backup.
+    pub fn unrecorded_paths(&self) -> BTreeSet<String> {
+        self.specs_in_use()
+            // A device keeps its own files through a restore.
+            .filter(|(service, spec)| !self.has_devices_for(&service.name, spec))
+            .flat_map(|(_, spec)| spec.host_paths())
+            .filter(|(path, _)| !exists_on_every_machine(path) && self.volume(path).is_none())
+            .map(|(path, _)| path.to_owned())
+            .collect()
+    }
+
+    /// The full names that were pushed to the old cluster, and not to this one yet.
+    pub(crate) fn missing_image_names(&self) -> BTreeSet<String> {
+        let all = self.missing().into_iter().flat_map(|missing| &missing.images);
+        all.filter(|(name, _)| !self.is_pushed(name)).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// The missing paths that services only read. They leave the list as soon as they have files.
+    /// A program that writes must not start while a person is still copying its data.
+    pub(crate) fn awaited_paths(&self) -> impl Iterator<Item = &str> {
+        let all = self.missing().into_iter().flat_map(|missing| &missing.paths);
+        all.map(String::as_str).filter(|path| {
+            let mut mounts = self.specs_in_use().flat_map(|(_, spec)| spec.host_paths());
+            mounts.any(|(inner, _)| contains(path, inner)) && !self.is_host_path_written(path)
+        })
     }
 }
 

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 
 type Labels = BTreeMap<String, String>;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// The name and labels that a node gets if its configuration asks for `name` and `labels`;
     /// `None` if nothing changes.

@@ -11,6 +11,7 @@ use disco_model::base::ids::{MemberId, NodeId};
 /// all of them.
 const RECOVERY_ID_GAP: u64 = 1 << 20;
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Makes the node `survivor_id` the only member of a new Raft group, after a majority of the
     /// managers was lost, and returns its new member id. `from_index` is the log index from which

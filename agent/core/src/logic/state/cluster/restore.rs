@@ -266,6 +266,7 @@ fn outlives_cluster(repository: &Repository) -> bool {
         && !repository.is_obsolete
 }
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns the volume's last backup up to the time `until_ms` that a restored cluster can read,
     /// as the number of its repository and its time.
@@ -341,7 +342,10 @@ impl State {
         self.begin_history();
         self.forget_unused_backups();
     }
+}
 
+/// Frozen: replaying the log can call these methods.
+impl State {
     /// Forgets each backup repository that came from an earlier cluster, once its volume is gone
     /// and no restore reads from it. The repository's files stay in the bucket.
     ///

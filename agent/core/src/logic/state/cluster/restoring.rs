@@ -36,6 +36,7 @@ pub struct RestoreOrigin {
     pub missing: Option<Box<Missing>>,
 }
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     pub(crate) fn is_restored_from(&self, backup: &ClusterBackup) -> bool {
         self.origin.as_ref().is_some_and(|origin| {

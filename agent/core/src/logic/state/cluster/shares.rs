@@ -11,6 +11,7 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns the command that updates a node's record if the node reports a different `offer`,
     /// which says how much of its machine's resources the cluster may use. Returns `None` if
@@ -28,18 +29,6 @@ impl State {
         let offer = ShareOffer { mirrors, ..*offer };
         (offer != recorded && self.allows(levels::SHARES))
             .then(|| Command::NodeOffer { node, offer: Box::new(offer) })
-    }
-
-    pub(in crate::logic::state) fn node_offer(
-        &mut self,
-        id: NodeId,
-        offer: Box<ShareOffer>,
-    ) -> CommandOutcome {
-        let Some(node) = self.nodes.get_mut(&id) else {
-            return CommandOutcome::refused("not_found", format!("no node {id}"));
-        };
-        node.offer = Some(offer);
-        CommandOutcome::Done
     }
 
     /// Returns notes about the nodes that limit the cluster to a share of their machine's
@@ -67,5 +56,20 @@ impl State {
                 disk: node.offer().configured.disk?,
             })
         })
+    }
+}
+
+/// Frozen: replaying the log can call these methods.
+impl State {
+    pub(in crate::logic::state) fn node_offer(
+        &mut self,
+        id: NodeId,
+        offer: Box<ShareOffer>,
+    ) -> CommandOutcome {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
+        };
+        node.offer = Some(offer);
+        CommandOutcome::Done
     }
 }

@@ -15,6 +15,7 @@ use disco_model::{
     command::Command,
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Whether the node is expected to return from an absence: it is drained or was shut down,
     /// and its cloud has not reported the machine as terminated.
@@ -23,6 +24,43 @@ impl State {
             && !self.instance_of(id).is_some_and(|machine| machine.ended())
     }
 
+    /// Records that a node is about to stop on purpose, or, if `boot` is `None`, that it runs
+    /// again. `boot` identifies the run of the daemon that announces the shutdown.
+    pub(in crate::logic::state) fn record_shutdown(
+        &mut self,
+        id: NodeId,
+        boot: Option<u64>,
+    ) -> CommandOutcome {
+        let Some(node) = self.nodes.get(&id) else {
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
+        };
+
+        // If all servers reboot at once, the last ones find no leader. So when the first one is
+        // back, each other node counts as shut down until it reports.
+        if boot.is_none() && has_announced(node) && self.is_majority_shut_down() {
+            for peer in self
+                .nodes
+                .values_mut()
+                .filter(|peer| peer.state != NodeState::Lost && !peer.is_device())
+            {
+                peer.shutdown.get_or_insert(PlannedShutdown::Presumed);
+            }
+        }
+
+        let shutdown = boot.map(PlannedShutdown::Announced);
+        self.nodes.entry(id).and_modify(|node| node.shutdown = shutdown);
+        CommandOutcome::Done
+    }
+
+    /// Whether so many managers have announced their shutdown that the rest cannot elect a leader.
+    fn is_majority_shut_down(&self) -> bool {
+        let managers = || self.nodes.values().filter(|node| node.member.is_some());
+        2 * managers().filter(|node| has_announced(node)).count() >= managers().count()
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Returns the instruction that the node `id` must announce any future shutdown. It does not
     /// ask the node to shut down.
     ///
@@ -80,40 +118,6 @@ impl State {
         // The node is running again. A command without `boot` ends its recorded shutdown.
         let end_shutdown = Command::NodeShutdown { node, boot: None };
         recorded.is_some().then_some(end_shutdown)
-    }
-
-    /// Records that a node is about to stop on purpose, or, if `boot` is `None`, that it runs
-    /// again. `boot` identifies the run of the daemon that announces the shutdown.
-    pub(in crate::logic::state) fn record_shutdown(
-        &mut self,
-        id: NodeId,
-        boot: Option<u64>,
-    ) -> CommandOutcome {
-        let Some(node) = self.nodes.get(&id) else {
-            return CommandOutcome::refused("not_found", format!("no node {id}"));
-        };
-
-        // If all servers reboot at once, the last ones find no leader. So when the first one is
-        // back, each other node counts as shut down until it reports.
-        if boot.is_none() && has_announced(node) && self.is_majority_shut_down() {
-            for peer in self
-                .nodes
-                .values_mut()
-                .filter(|peer| peer.state != NodeState::Lost && !peer.is_device())
-            {
-                peer.shutdown.get_or_insert(PlannedShutdown::Presumed);
-            }
-        }
-
-        let shutdown = boot.map(PlannedShutdown::Announced);
-        self.nodes.entry(id).and_modify(|node| node.shutdown = shutdown);
-        CommandOutcome::Done
-    }
-
-    /// Whether so many managers have announced their shutdown that the rest cannot elect a leader.
-    fn is_majority_shut_down(&self) -> bool {
-        let managers = || self.nodes.values().filter(|node| node.member.is_some());
-        2 * managers().filter(|node| has_announced(node)).count() >= managers().count()
     }
 }
 

@@ -8,6 +8,7 @@ use disco_model::{
     cluster::node::{NodeRecord, NodeState},
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Call this when the state of `node` has changed. If the node is now lost, records the next
     /// unused Raft member id, which tells later which managers were added after the loss. Also
@@ -22,7 +23,10 @@ impl State {
             self.lost_before = (!lost.is_empty()).then_some(lost);
         }
     }
+}
 
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Returns the lost nodes that may be unable to find the cluster again, because every Raft
     /// member that is not lost was added after their loss.
     pub(crate) fn stranded_nodes(&self) -> impl Iterator<Item = &NodeRecord> {

@@ -162,6 +162,7 @@ impl ClockSetBack {
     }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Sets the cluster's time back to `to`, after a wrong clock has moved it into the future. Also
     /// corrects the time stamps in the state, because timeouts and expiries would otherwise wait

@@ -7,6 +7,7 @@ use disco_model::{
     services::{service::Replicas, service_record::ServiceRecord},
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Whether `node` is a device that is lost, or has not reported since its enrolment.
     pub(crate) fn is_absent_device(&self, node: NodeId) -> bool {

@@ -12,6 +12,7 @@ use disco_model::{
     command::JoiningNode,
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Refuses a `joiner` that asks to be a device, by the label `disco.role=device`, but has a token
     /// for servers. With that token, a computer in a shop could get the cluster's keys.

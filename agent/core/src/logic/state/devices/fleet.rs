@@ -261,6 +261,7 @@ impl<'a> Assessor<'a> {
     }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the dependency whose task on `device` must get ready before the next one of
     /// `service`. An update waits for the dependency's own update. A first task takes any version

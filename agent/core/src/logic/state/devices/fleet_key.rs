@@ -13,6 +13,7 @@ use minicbor::bytes::ByteVec;
 /// A generous limit: an encrypted key has about 250 bytes.
 const SEALED_KEY_BYTES_MAX: usize = 1024;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     pub(in crate::logic::state) fn change_fleet(&mut self, change: FleetChange) -> CommandOutcome {
         let changed = match change {
@@ -87,6 +88,14 @@ impl State {
             && self.statement_for(self.newest_ca()).is_none()
     }
 
+    pub(in crate::logic::state) fn awaits_take_over(&self) -> bool {
+        self.fleet.as_ref().is_some_and(|fleet| fleet.awaits_take_over)
+            && self.devices().next().is_some()
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// What a device that joins now must check later statements against.
     pub fn fleet_trust(&self) -> Option<FleetTrust> {
         let fleet = self.fleet.as_ref()?;
@@ -131,11 +140,6 @@ impl State {
             );
         }
         notes
-    }
-
-    pub(in crate::logic::state) fn awaits_take_over(&self) -> bool {
-        self.fleet.as_ref().is_some_and(|fleet| fleet.awaits_take_over)
-            && self.devices().next().is_some()
     }
 }
 

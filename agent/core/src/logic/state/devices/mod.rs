@@ -19,6 +19,7 @@ pub(super) use fleet_key::TAKE_OVER_FIRST;
 use crate::logic::state::State;
 use disco_model::{base::ids::NodeId, cluster::node::NodeRecord};
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// The managers and workers, in the order of their ids.
     pub fn servers(&self) -> impl Iterator<Item = &NodeRecord> + Clone {

@@ -35,6 +35,7 @@ fn check_device_name(name: &str) -> Result<(), String> {
     ))
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the token behind `credential`, if that is a token for devices.
     pub(in crate::logic::state) fn device_token(

@@ -17,6 +17,7 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Builds the link table of a device.
     pub(in crate::logic::state) fn link_table_of_device(&self, device: &NodeRecord) -> LinkTable {
@@ -119,6 +120,16 @@ impl State {
             || (spec.replicas == Replicas::EveryNode && self.admits(device, name, spec))
     }
 
+    /// Returns the address at which others connect to `node`. That of a device is empty, because a
+    /// device makes all its connections itself, and many have the same private address.
+    pub(in crate::logic::state) fn address_to_dial(&self, node: NodeId) -> Option<String> {
+        let node = self.nodes.get(&node)?;
+        Some(if node.is_device() { String::new() } else { node.address.clone() })
+    }
+}
+
+/// Frozen: replaying the log can call these methods.
+impl State {
     /// Returns the servers like `servers`, but without looking at each device. Only servers have an
     /// entry in the address book.
     pub(crate) fn indexed_servers(&self) -> impl Iterator<Item = &NodeRecord> {
@@ -126,12 +137,5 @@ impl State {
         let unindexed = self.addresses.is_none().then(|| self.nodes.keys().copied());
         let ids = indexed.chain(unindexed.into_iter().flatten());
         ids.filter_map(|id| self.nodes.get(&id)).filter(|node| !node.is_device())
-    }
-
-    /// Returns the address at which others connect to `node`. That of a device is empty, because a
-    /// device makes all its connections itself, and many have the same private address.
-    pub(in crate::logic::state) fn address_to_dial(&self, node: NodeId) -> Option<String> {
-        let node = self.nodes.get(&node)?;
-        Some(if node.is_device() { String::new() } else { node.address.clone() })
     }
 }

@@ -28,6 +28,7 @@ use disco_model::{
     },
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Whether devices may run the service with this stored or planned `spec`. A placement that the
     /// service has already keeps its decision. A one-off task shares those of its service.
@@ -105,15 +106,6 @@ impl State {
         self.admits(node, service, spec) && self.is_eligible(node, spec)
     }
 
-    /// Whether the task's node is a device that has lost the name or the label which selected it.
-    /// Such a task must stop even if it has finished, because its order has the service's secrets.
-    pub(crate) fn is_on_deselected_device(&self, task: &TaskRecord) -> bool {
-        let device = self.nodes.get(&task.node).filter(|node| node.is_device());
-        device.is_some_and(|node| {
-            self.spec_of(task).is_some_and(|spec| !self.admits(node, &task.service, spec))
-        })
-    }
-
     /// Whether the cluster has a device that may run the service.
     pub(crate) fn has_devices_for(&self, service: &str, spec: &ServiceSpec) -> bool {
         self.may_run_on_devices(service, spec)
@@ -148,24 +140,6 @@ impl State {
         self.devices().next().is_some() || self.tokens.values().any(|it| it.role == Role::Device)
     }
 
-    /// Tells the user why the service's placement admits none of the nodes that have its labels.
-    pub(crate) fn why_no_node_is_admitted(&self, service: &str, spec: &ServiceSpec) -> String {
-        let named = self.named_nodes(service, spec);
-        match (spec.named_node(), named.first()) {
-            (Some(_), Some(node)) if !self.takes_tasks(&self.nodes[node]) => {
-                format!("it names {}", self.describe_unavailable_node(*node))
-            }
-            (Some(name), Some(_)) => format!("it may run only on {name}"),
-            (Some(name), None) if self.may_run_on_devices(service, spec) => {
-                format!("it waits for a node named {name}")
-            }
-            _ => format!(
-                "only devices are suitable, and it was placed on servers: the label \
-                 {ROLE_LABEL}=device in its placement selects devices"
-            ),
-        }
-    }
-
     /// Decides the placements of the services from before feature level 14. A service that has
     /// tasks or data has run on a server, and stays with the servers even if the one with its label
     /// is gone.
@@ -181,6 +155,36 @@ impl State {
         for name in Vec::from_iter(selected.map(|service| service.name.clone())) {
             let service = self.services.get_mut(&name).expect("just seen");
             service.device_versions = Some(vec![service.version]);
+        }
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Whether the task's node is a device that has lost the name or the label which selected it.
+    /// Such a task must stop even if it has finished, because its order has the service's secrets.
+    pub(crate) fn is_on_deselected_device(&self, task: &TaskRecord) -> bool {
+        let device = self.nodes.get(&task.node).filter(|node| node.is_device());
+        device.is_some_and(|node| {
+            self.spec_of(task).is_some_and(|spec| !self.admits(node, &task.service, spec))
+        })
+    }
+
+    /// Tells the user why the service's placement admits none of the nodes that have its labels.
+    pub(crate) fn why_no_node_is_admitted(&self, service: &str, spec: &ServiceSpec) -> String {
+        let named = self.named_nodes(service, spec);
+        match (spec.named_node(), named.first()) {
+            (Some(_), Some(node)) if !self.takes_tasks(&self.nodes[node]) => {
+                format!("it names {}", self.describe_unavailable_node(*node))
+            }
+            (Some(name), Some(_)) => format!("it may run only on {name}"),
+            (Some(name), None) if self.may_run_on_devices(service, spec) => {
+                format!("it waits for a node named {name}")
+            }
+            _ => format!(
+                "only devices are suitable, and it was placed on servers: the label \
+                 {ROLE_LABEL}=device in its placement selects devices"
+            ),
         }
     }
 }

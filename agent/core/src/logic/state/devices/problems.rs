@@ -22,6 +22,7 @@ pub enum ProblemOwner {
     AbsentDevices,
 }
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns a function that finds the owner of a problem. The field `node` decides, or else
     /// `volume`, or else `service`.

@@ -20,6 +20,7 @@ const ARCHITECTURES_MAX: usize = 8;
 /// The most bytes that are stored of the reason why a release has failed on a device.
 const FAILURE_BYTES_MAX: usize = 200;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Makes `programs` the release of the devices, under the new `number`. With `returns`, the
     /// other architectures get their previous programs.
@@ -79,7 +80,10 @@ impl State {
     fn is_behind(&self, architecture: &str, running: &str) -> bool {
         self.device_release.as_ref().is_some_and(|it| it.is_behind(architecture, running))
     }
+}
 
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Returns the command to propose if `report` differs from the record of the `device`. A program
     /// on trial is not recorded.
     pub fn program_change(&self, device: &NodeRecord, report: &ProgramReport) -> Option<Command> {

@@ -58,6 +58,7 @@ impl ClusterBackup {
     }
 }
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Drops the records of all devices, and of their tasks and volumes.
     fn forget_devices(&mut self) {
@@ -137,7 +138,10 @@ impl State {
     pub(crate) fn is_returning(&self, node: NodeId) -> bool {
         self.fleet.as_ref().is_some_and(|fleet| fleet.returning.contains(&node))
     }
+}
 
+/// Frozen: replaying the log can call these methods.
+impl State {
     /// Records that a device joins the restored cluster. Adds its `volumes` that the backup
     /// lacks, and lets those in use replace what the backup says. A task would otherwise start on an
     /// empty or outdated volume. A device can do that only once.

@@ -13,6 +13,7 @@ use disco_model::{
     },
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Whether `service` is updated device by device: it runs on every node, and is placed on a
     /// device or has `update.only`.

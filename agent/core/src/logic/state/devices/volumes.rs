@@ -21,6 +21,7 @@ use disco_model::{
     volumes::{image_volumes, volume::VolumeRecord},
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Whether the volume is on a device, or was on one that has been removed.
     pub fn is_on_device(&self, volume: &VolumeRecord) -> bool {
@@ -110,7 +111,10 @@ impl State {
             );
         }
     }
+}
 
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Gives each global service on devices a volume for each `VOLUME` of its image. On servers,
     /// such a service is usually an agent, whose tasks must not tie data to each machine.
     pub(in crate::logic::state) fn add_image_volumes_on_devices(

@@ -25,6 +25,7 @@ pub(in crate::logic) const HOUR_MS: u64 = 3_600_000;
 /// The minimum number of launches to remember, even if the hourly limit is lower.
 const LAUNCHES_KEPT: usize = 64;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Machines that exist or are being launched, and that are not marked for termination.
     pub fn machines(&self) -> impl Iterator<Item = &InstanceRecord> {
@@ -35,15 +36,6 @@ impl State {
     /// before it proposes a launch, and `apply` checks it again.
     pub(crate) fn launch_obstacle(&self, stamp_ms: u64) -> Option<String> {
         self.launch_obstacle_at(self.instances.values().filter(|i| !i.ended()).count(), stamp_ms)
-    }
-
-    /// Like `launch_obstacle`, but counts one instance fewer, so that a full cluster can still
-    /// replace a lost instance.
-    pub(crate) fn replacement_obstacle(&self, stamp_ms: u64) -> Option<String> {
-        self.launch_obstacle_at(
-            self.instances.values().filter(|i| !i.ended()).count().saturating_sub(1),
-            stamp_ms,
-        )
     }
 
     /// Returns why no machine may be launched at the time `stamp_ms` if `alive` instances exist:
@@ -324,5 +316,17 @@ impl State {
         if let Some(key) = oldest.map(|instance| instance.operation) {
             self.instances.remove(&key);
         }
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Like `launch_obstacle`, but counts one instance fewer, so that a full cluster can still
+    /// replace a lost instance.
+    pub(crate) fn replacement_obstacle(&self, stamp_ms: u64) -> Option<String> {
+        self.launch_obstacle_at(
+            self.instances.values().filter(|i| !i.ended()).count().saturating_sub(1),
+            stamp_ms,
+        )
     }
 }

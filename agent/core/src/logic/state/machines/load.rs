@@ -9,6 +9,7 @@ use disco_model::{
     services::{container::MountSource, service::Replicas, task::TaskRecord},
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     pub(in crate::logic::state) fn follow_load(&mut self, change: LoadChange) -> CommandOutcome {
         self.try_follow_load(change).unwrap_or_else(|| {

@@ -26,6 +26,7 @@ use std::collections::BTreeSet;
 /// Podman, k3s and the clouds.
 const PREFERRED_SECOND_OCTETS: [u32; 3] = [77, 177, 213];
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Brings the address book up to date: chooses the cluster's IPv4 range, gives an address to
     /// each node and a block of addresses to each service, and frees those of removed nodes and
@@ -44,25 +45,6 @@ impl State {
             Some(previous) if previous != range => self.move_to_range(range),
             Some(_) => {}
         }
-    }
-
-    /// Assigns the addresses of a restored cluster. The tasks of devices keep running at theirs, so
-    /// a cluster with devices continues the `old_book`.
-    pub(in crate::logic::state) fn restore_addresses(
-        &mut self,
-        old_book: Option<Box<AddressBook>>,
-    ) {
-        let devices = BTreeSet::from_iter(self.devices().map(|device| device.id));
-        for task in self.tasks.values_mut().filter(|task| !devices.contains(&task.node)) {
-            task.address = None;
-        }
-        if let Some(mut book) = old_book
-            && !devices.is_empty()
-        {
-            book.ordinals.retain(|task, _| self.tasks.get(task).is_some());
-            self.addresses = Some(book);
-        }
-        self.update_addresses();
     }
 
     /// Returns the range that the cluster should use. A configured range wins. Otherwise the
@@ -328,6 +310,28 @@ impl State {
             Some(address) => book.quarantine(address, task.node, TaskNumber(self.last_task)),
             None => {}
         }
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Assigns the addresses of a restored cluster. The tasks of devices keep running at theirs, so
+    /// a cluster with devices continues the `old_book`.
+    pub(in crate::logic::state) fn restore_addresses(
+        &mut self,
+        old_book: Option<Box<AddressBook>>,
+    ) {
+        let devices = BTreeSet::from_iter(self.devices().map(|device| device.id));
+        for task in self.tasks.values_mut().filter(|task| !devices.contains(&task.node)) {
+            task.address = None;
+        }
+        if let Some(mut book) = old_book
+            && !devices.is_empty()
+        {
+            book.ordinals.retain(|task, _| self.tasks.get(task).is_some());
+            self.addresses = Some(book);
+        }
+        self.update_addresses();
     }
 
     /// Returns the problems of the cluster's IPv4 range: nodes whose own address lies inside it,

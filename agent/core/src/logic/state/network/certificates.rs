@@ -29,6 +29,7 @@ use disco_model::{
 };
 use std::collections::BTreeSet;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// The host names that need a certificate and DNS records.
     pub fn public_hosts(&self) -> BTreeSet<&str> {
@@ -49,10 +50,6 @@ impl State {
 
     pub fn certificate(&self, name: &str) -> Option<&CertificateRecord> {
         self.certificates.as_ref()?.by_name.get(name)
-    }
-
-    pub(crate) fn acme_account(&self) -> Option<&AcmeAccount> {
-        self.certificates.as_ref()?.account.as_ref()
     }
 
     /// Records one step towards a TLS certificate for a public name. The certificate is either
@@ -157,99 +154,6 @@ impl State {
             self.event("certificate.failing", &name, &reason);
         }
         CommandOutcome::Done
-    }
-
-    /// Returns the name of the secret that holds the certificate for this host, if the user
-    /// supplies the certificate. `None` means that the cluster must order one.
-    pub(crate) fn supplied_certificate_secret(&self, host: &str) -> Option<SecretName> {
-        for service in self.services.values() {
-            let spec = service.spec();
-            if let Some(public) = &spec.public
-                && let Some(secret) = &public.certificate
-                && spec.public_hosts().any(|name| name == host)
-            {
-                return Some(SecretName::new(ProjectName::from_full_name(&service.name), secret));
-            }
-        }
-        // The certificate may also be configured for preview deployments.
-        self.preview_certificate(host)
-    }
-
-    /// A text that identifies the current value of a secret. A certificate that was read from the
-    /// secret stores this text in place of an authority's URL. `None`: the secret is not set.
-    pub fn secret_version_id(&self, secret: &SecretName) -> Option<String> {
-        let record = self.secrets.as_ref()?.get(secret)?;
-        let (composed, is_overridden) =
-            self.effective_fingerprint(&secret.project, record.composition.as_deref());
-        let fingerprint = if is_overridden { composed } else { codec::fingerprint(&record.sealed) };
-        Some(format!("secret {fingerprint:016x}"))
-    }
-
-    /// Returns a message for the user that says why a host has no certificate, or why its
-    /// certificate will expire soon. Returns `None` if no problem is known. `waits_ms` are the waits
-    /// after failed orders.
-    pub(crate) fn certificate_problem(
-        &self,
-        host: &str,
-        authority: Option<&CertificateAuthority>,
-        waits_ms: &[u64; 5],
-        now_ms: u64,
-    ) -> Option<String> {
-        if let Some(secret) = self.supplied_certificate_secret(host) {
-            return self.supplied_certificate_problem(host, &secret, now_ms);
-        }
-        let authority = authority?;
-        if is_wildcard(host) && !self.sets_dns() {
-            return Some(
-                "a wildcard certificate needs a DNS record as proof: set the option `dns`, or \
-                 provide your own certificate"
-                    .into(),
-            );
-        }
-
-        order_problem(host, self.certificate(host)?, &authority.url, waits_ms, now_ms)
-    }
-
-    /// Returns a message for the user if the certificate that they supply for `host` in `secret` is
-    /// missing, unusable, or about to expire.
-    fn supplied_certificate_problem(
-        &self,
-        host: &str,
-        secret: &SecretName,
-        now_ms: u64,
-    ) -> Option<String> {
-        // Each value that the user stores in the secret has its own ID.
-        let Some(current_value_id) = self.secret_version_id(secret) else {
-            return Some(secret.missing());
-        };
-        // `record` holds the result of the last check of the secret: a problem, or a valid
-        // certificate. Both carry the ID of the value that was checked. Ignore a result for an
-        // earlier value.
-        let record = self.certificate(host)?;
-        if let Some(problem) = &record.problem
-            && problem.source.as_ref() == Some(&current_value_id)
-        {
-            return Some(format!(
-                "the secret `{}` cannot be used: {}",
-                secret.name, problem.reason
-            ));
-        }
-        // A certificate that the user supplied has no issuing authority on record. Its field
-        // `authority` holds the ID of the secret's value instead.
-        let issued =
-            record.issued.as_ref().filter(|issued| issued.authority == current_value_id)?;
-
-        // For a short-lived certificate, warn only in the last third of its lifetime.
-        let lifetime_ms = issued.until_ms.saturating_sub(issued.from_ms);
-        let warning_period_ms = CERTIFICATE_ENDS_SOON_MS.min(lifetime_ms / 3);
-        if issued.until_ms >= now_ms.saturating_add(warning_period_ms) {
-            return None;
-        }
-        Some(format!(
-            "the certificate in the secret `{}` expires at {}: set a new one",
-            secret.name,
-            utc(issued.until_ms)
-        ))
     }
 
     /// Returns the certificate record of a host name, and creates it if there is none. Returns a
@@ -461,6 +365,106 @@ impl State {
         for record in self.certificates.iter_mut().flat_map(|all| all.by_name.values_mut()) {
             record.problem.take_if(|problem| problem.source.is_none());
         }
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    pub(crate) fn acme_account(&self) -> Option<&AcmeAccount> {
+        self.certificates.as_ref()?.account.as_ref()
+    }
+
+    /// Returns the name of the secret that holds the certificate for this host, if the user
+    /// supplies the certificate. `None` means that the cluster must order one.
+    pub(crate) fn supplied_certificate_secret(&self, host: &str) -> Option<SecretName> {
+        for service in self.services.values() {
+            let spec = service.spec();
+            if let Some(public) = &spec.public
+                && let Some(secret) = &public.certificate
+                && spec.public_hosts().any(|name| name == host)
+            {
+                return Some(SecretName::new(ProjectName::from_full_name(&service.name), secret));
+            }
+        }
+        // The certificate may also be configured for preview deployments.
+        self.preview_certificate(host)
+    }
+
+    /// A text that identifies the current value of a secret. A certificate that was read from the
+    /// secret stores this text in place of an authority's URL. `None`: the secret is not set.
+    pub fn secret_version_id(&self, secret: &SecretName) -> Option<String> {
+        let record = self.secrets.as_ref()?.get(secret)?;
+        let (composed, is_overridden) =
+            self.effective_fingerprint(&secret.project, record.composition.as_deref());
+        let fingerprint = if is_overridden { composed } else { codec::fingerprint(&record.sealed) };
+        Some(format!("secret {fingerprint:016x}"))
+    }
+
+    /// Returns a message for the user that says why a host has no certificate, or why its
+    /// certificate will expire soon. Returns `None` if no problem is known. `waits_ms` are the waits
+    /// after failed orders.
+    pub(crate) fn certificate_problem(
+        &self,
+        host: &str,
+        authority: Option<&CertificateAuthority>,
+        waits_ms: &[u64; 5],
+        now_ms: u64,
+    ) -> Option<String> {
+        if let Some(secret) = self.supplied_certificate_secret(host) {
+            return self.supplied_certificate_problem(host, &secret, now_ms);
+        }
+        let authority = authority?;
+        if is_wildcard(host) && !self.sets_dns() {
+            return Some(
+                "a wildcard certificate needs a DNS record as proof: set the option `dns`, or \
+                 provide your own certificate"
+                    .into(),
+            );
+        }
+
+        order_problem(host, self.certificate(host)?, &authority.url, waits_ms, now_ms)
+    }
+
+    /// Returns a message for the user if the certificate that they supply for `host` in `secret` is
+    /// missing, unusable, or about to expire.
+    fn supplied_certificate_problem(
+        &self,
+        host: &str,
+        secret: &SecretName,
+        now_ms: u64,
+    ) -> Option<String> {
+        // Each value that the user stores in the secret has its own ID.
+        let Some(current_value_id) = self.secret_version_id(secret) else {
+            return Some(secret.missing());
+        };
+        // `record` holds the result of the last check of the secret: a problem, or a valid
+        // certificate. Both carry the ID of the value that was checked. Ignore a result for an
+        // earlier value.
+        let record = self.certificate(host)?;
+        if let Some(problem) = &record.problem
+            && problem.source.as_ref() == Some(&current_value_id)
+        {
+            return Some(format!(
+                "the secret `{}` cannot be used: {}",
+                secret.name, problem.reason
+            ));
+        }
+        // A certificate that the user supplied has no issuing authority on record. Its field
+        // `authority` holds the ID of the secret's value instead.
+        let issued =
+            record.issued.as_ref().filter(|issued| issued.authority == current_value_id)?;
+
+        // For a short-lived certificate, warn only in the last third of its lifetime.
+        let lifetime_ms = issued.until_ms.saturating_sub(issued.from_ms);
+        let warning_period_ms = CERTIFICATE_ENDS_SOON_MS.min(lifetime_ms / 3);
+        if issued.until_ms >= now_ms.saturating_add(warning_period_ms) {
+            return None;
+        }
+        Some(format!(
+            "the certificate in the secret `{}` expires at {}: set a new one",
+            secret.name,
+            utc(issued.until_ms)
+        ))
     }
 }
 

@@ -129,6 +129,7 @@ impl<'a> NameClaims<'a> {
     }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Whether the node runs the ingress, which serves the public names of the cluster's services.
     /// If any server has the ingress label, only the labelled servers do. A device or a volunteer's
@@ -141,6 +142,105 @@ impl State {
         })
     }
 
+    /// Adds an event for a problem that has affected the visitors of a node's ingress: the ingress
+    /// has reached one of its limits, or has crashed and restarted.
+    pub(in crate::logic::state) fn record_ingress_problem(
+        &mut self,
+        id: NodeId,
+        problem: VisitorProblem,
+    ) -> CommandOutcome {
+        let Some(node) = self.nodes.get(&id).map(|node| node.name.clone()) else {
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
+        };
+        match problem {
+            VisitorProblem::Limit(limit) => {
+                self.event("ingress.full", &node, &limit.problem(node.clone()).to_string())
+            }
+            VisitorProblem::Restart => self.event(
+                "ingress.restarted",
+                &node,
+                "`discod ingress` has died and lost its connections: see the node's log",
+            ),
+        }
+        CommandOutcome::Done
+    }
+
+    /// Whether the cluster sets the DNS records of public names itself.
+    pub fn sets_dns(&self) -> bool {
+        self.settings.dns.is_some_and(|provider| provider != DnsProvider::People)
+    }
+
+    /// Records that the cluster has set (`is_set`) or deleted the DNS records of a public name.
+    /// Refuses a new name if the list is full.
+    pub(in crate::logic::state) fn dns_names_change(
+        &mut self,
+        name: String,
+        is_set: bool,
+    ) -> CommandOutcome {
+        let dns_names_max = self.capacity().dns_names;
+        let names = self.dns_names.get_or_insert_default();
+        if !is_set {
+            return CommandOutcome::Existed(names.remove(&name));
+        }
+        if names.len() >= dns_names_max && !names.contains(&name) {
+            return CommandOutcome::refused(
+                "limit",
+                format!("the cluster sets the DNS records of at most {dns_names_max} names"),
+            );
+        }
+        names.insert(name);
+        CommandOutcome::Done
+    }
+
+    /// Checks that the public names of a project's declaration conflict with nothing in the
+    /// cluster, and then checks their routes. `services` are all services that the project will
+    /// have, with full names.
+    ///
+    /// # Errors
+    /// Two services have conflicting public names or certificates, or there are too many public
+    /// names.
+    pub fn check_public(
+        &self,
+        project: &ProjectName,
+        services: &BTreeMap<String, ServiceSpec>,
+    ) -> Result<(), String> {
+        let of_other_projects = self
+            .services
+            .values()
+            .filter(|service| !project.owns(&service.name))
+            .map(|service| (service.name.as_str(), service.spec()));
+        let declared = services.iter().map(|(name, spec)| (name.as_str(), spec));
+
+        let mut claims = NameClaims {
+            project,
+            name_owners: BTreeMap::new(),
+            supplied_certificates: BTreeMap::new(),
+        };
+        for (service, spec) in of_other_projects.chain(declared) {
+            claims.claim_names(service, spec)?;
+            claims.claim_certificate(service, spec)?;
+        }
+        claims.check_certificates_stay_in_project()?;
+        claims.check_wildcards_stay_in_project()?;
+
+        let public_names_max = self.capacity().public_names;
+        let public_hosts_max = self.capacity().public_hosts;
+        let name_count = claims.name_owners.len();
+        let hosts: BTreeSet<&str> =
+            claims.name_owners.keys().map(|name| name.host.as_str()).collect();
+        if hosts.len() > public_hosts_max || name_count > public_names_max {
+            return Err(format!(
+                "the services would have {name_count} public names on {} hosts, but at most \
+                 {public_names_max} on {public_hosts_max} are allowed",
+                hosts.len()
+            ));
+        }
+        self.check_routes(project, services)
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Builds the table with which a node's ingress serves HTTP requests: one route for each public
     /// name, with the tasks that may answer it and options such as authentication. The table is
     /// empty if the node serves no public names. `decrypt` returns the value of a secret.
@@ -363,34 +463,6 @@ impl State {
         ports
     }
 
-    /// Adds an event for a problem that has affected the visitors of a node's ingress: the ingress
-    /// has reached one of its limits, or has crashed and restarted.
-    pub(in crate::logic::state) fn record_ingress_problem(
-        &mut self,
-        id: NodeId,
-        problem: VisitorProblem,
-    ) -> CommandOutcome {
-        let Some(node) = self.nodes.get(&id).map(|node| node.name.clone()) else {
-            return CommandOutcome::refused("not_found", format!("no node {id}"));
-        };
-        match problem {
-            VisitorProblem::Limit(limit) => {
-                self.event("ingress.full", &node, &limit.problem(node.clone()).to_string())
-            }
-            VisitorProblem::Restart => self.event(
-                "ingress.restarted",
-                &node,
-                "`discod ingress` has died and lost its connections: see the node's log",
-            ),
-        }
-        CommandOutcome::Done
-    }
-
-    /// Whether the cluster sets the DNS records of public names itself.
-    pub fn sets_dns(&self) -> bool {
-        self.settings.dns.is_some_and(|provider| provider != DnsProvider::People)
-    }
-
     /// See `Seeds::published`.
     pub(crate) fn published_name(&self) -> Option<&str> {
         self.settings.seeds.as_ref()?.published(self.sets_dns())
@@ -399,73 +471,5 @@ impl State {
     /// Whether this is the place that the function `publish` of the option `seeds` writes to.
     pub(crate) fn is_published_by_function(&self, name: &str) -> bool {
         self.settings.seeds.as_ref().is_some_and(|seeds| seeds.has_function && seeds.at == name)
-    }
-
-    /// Records that the cluster has set (`is_set`) or deleted the DNS records of a public name.
-    /// Refuses a new name if the list is full.
-    pub(in crate::logic::state) fn dns_names_change(
-        &mut self,
-        name: String,
-        is_set: bool,
-    ) -> CommandOutcome {
-        let dns_names_max = self.capacity().dns_names;
-        let names = self.dns_names.get_or_insert_default();
-        if !is_set {
-            return CommandOutcome::Existed(names.remove(&name));
-        }
-        if names.len() >= dns_names_max && !names.contains(&name) {
-            return CommandOutcome::refused(
-                "limit",
-                format!("the cluster sets the DNS records of at most {dns_names_max} names"),
-            );
-        }
-        names.insert(name);
-        CommandOutcome::Done
-    }
-
-    /// Checks that the public names of a project's declaration conflict with nothing in the
-    /// cluster, and then checks their routes. `services` are all services that the project will
-    /// have, with full names.
-    ///
-    /// # Errors
-    /// Two services have conflicting public names or certificates, or there are too many public
-    /// names.
-    pub fn check_public(
-        &self,
-        project: &ProjectName,
-        services: &BTreeMap<String, ServiceSpec>,
-    ) -> Result<(), String> {
-        let of_other_projects = self
-            .services
-            .values()
-            .filter(|service| !project.owns(&service.name))
-            .map(|service| (service.name.as_str(), service.spec()));
-        let declared = services.iter().map(|(name, spec)| (name.as_str(), spec));
-
-        let mut claims = NameClaims {
-            project,
-            name_owners: BTreeMap::new(),
-            supplied_certificates: BTreeMap::new(),
-        };
-        for (service, spec) in of_other_projects.chain(declared) {
-            claims.claim_names(service, spec)?;
-            claims.claim_certificate(service, spec)?;
-        }
-        claims.check_certificates_stay_in_project()?;
-        claims.check_wildcards_stay_in_project()?;
-
-        let public_names_max = self.capacity().public_names;
-        let public_hosts_max = self.capacity().public_hosts;
-        let name_count = claims.name_owners.len();
-        let hosts: BTreeSet<&str> =
-            claims.name_owners.keys().map(|name| name.host.as_str()).collect();
-        if hosts.len() > public_hosts_max || name_count > public_names_max {
-            return Err(format!(
-                "the services would have {name_count} public names on {} hosts, but at most \
-                 {public_names_max} on {public_hosts_max} are allowed",
-                hosts.len()
-            ));
-        }
-        self.check_routes(project, services)
     }
 }

@@ -48,6 +48,7 @@ fn admit_visitors<'a>(callers: &mut Callers<'a>, service: &'a str) {
     callers.entry((VISITORS, service)).or_default();
 }
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Builds a node's link table, which says what connections the node must forward and accept:
     /// the links of its tasks to other services, the callers that may reach its tasks, the public
@@ -509,20 +510,6 @@ impl State {
         !staying.is_empty() && !any_listens(staying) && any_listens(stopping)
     }
 
-    /// Returns the TCP ports on which the task listens, as a map from the port that callers ask for
-    /// to the real port. For a task with its own network these are the ports that its node has
-    /// observed. Otherwise they are the declared ports, mapped to the ones assigned on the node.
-    pub(in crate::logic::state) fn ports_of(&self, task: &TaskRecord) -> BTreeMap<u16, u16> {
-        let declared =
-            self.spec_of(task).into_iter().flat_map(|spec| &spec.ports).filter(|port| !port.udp);
-        match &task.last_report.listening {
-            Some(ports) => ports.iter().map(|port| (*port, *port)).collect(),
-            None => declared
-                .filter_map(|port| Some((port.port, *task.last_report.ports.get(&port.port)?)))
-                .collect(),
-        }
-    }
-
     /// Describes how other nodes reach this task: through the proxy on its node, and, if possible,
     /// directly at its own address in the overlay network. Returns `None` if its spec or its node
     /// is gone.
@@ -563,6 +550,23 @@ impl State {
             .flatten()
             .filter_map(|(name, service)| Some((name.clone(), port(service)?)))
             .collect()
+    }
+}
+
+/// Frozen: replaying the log can call these methods.
+impl State {
+    /// Returns the TCP ports on which the task listens, as a map from the port that callers ask for
+    /// to the real port. For a task with its own network these are the ports that its node has
+    /// observed. Otherwise they are the declared ports, mapped to the ones assigned on the node.
+    pub(in crate::logic::state) fn ports_of(&self, task: &TaskRecord) -> BTreeMap<u16, u16> {
+        let declared =
+            self.spec_of(task).into_iter().flat_map(|spec| &spec.ports).filter(|port| !port.udp);
+        match &task.last_report.listening {
+            Some(ports) => ports.iter().map(|port| (*port, *port)).collect(),
+            None => declared
+                .filter_map(|port| Some((port.port, *task.last_report.ports.get(&port.port)?)))
+                .collect(),
+        }
     }
 
     /// The first TCP port that the service declares. For an external service, the port in its

@@ -38,6 +38,7 @@ use std::{
 
 const INGRESS_PORTS: [u16; 2] = [80, 443];
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Checks that the public ports of a project's declaration conflict with nothing in the
     /// cluster. `services` are all services that the project will have. A conflict that the cluster
@@ -290,6 +291,15 @@ impl State {
         self.ports_in_use(&task.service, task.node).find(is_needed)
     }
 
+    /// Whether any node has an address other than loopback. If none has, the cluster is a local one
+    /// on a single machine.
+    fn has_non_loopback_nodes(&self) -> bool {
+        self.nodes.values().any(|node| ip_of(node).is_none_or(|ip| !ip.is_loopback()))
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Returns a problem for each public port that a service cannot open on a node, because another
     /// program holds it.
     pub(crate) fn port_problems(&self) -> impl Iterator<Item = Problem> {
@@ -362,12 +372,6 @@ impl State {
             }
         }
         descriptions
-    }
-
-    /// Whether any node has an address other than loopback. If none has, the cluster is a local one
-    /// on a single machine.
-    fn has_non_loopback_nodes(&self) -> bool {
-        self.nodes.values().any(|node| ip_of(node).is_none_or(|ip| !ip.is_loopback()))
     }
 
     /// Adds the IPv6 ports and the firewall rules to `table`, the network configuration that is

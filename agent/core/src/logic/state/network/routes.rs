@@ -19,6 +19,7 @@ const REDIRECTS_MAX: usize = 10;
 /// For each host, its names and where they redirect to.
 type Hosts = BTreeMap<String, Vec<(PublicName, Option<PublicName>)>>;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Checks the HTTP routes that a project declares. `services` are all services that it will
     /// have.
@@ -77,40 +78,6 @@ impl State {
         Ok(())
     }
 
-    /// Checks that no deployed site gains a restriction of its Compose file unasked. It has been
-    /// served without it, so the login server may be dead, or the list of addresses outdated.
-    /// `declaration` is what `version` has declared, before it is completed.
-    pub(crate) fn check_locks_nobody_out(
-        &self,
-        project: &ProjectName,
-        version: &ModuleSet,
-        declaration: &Declaration,
-    ) -> Result<(), String> {
-        for (service, spec) in &declaration.services {
-            let deployed = self.services.get(service).and_then(|it| it.spec().public.as_deref());
-            let (Some(deployed), Some(public)) = (deployed, &spec.public) else { continue };
-            let added = public.inherited.iter().find(|(name, kind)| lacks(deployed, name, *kind));
-            let Some((name, restriction)) = added else { continue };
-            // A preview may have a password of its own in place of the routes' passwords.
-            if version.scope().adds_protection || self.preview_site(project).is_some() {
-                return Ok(());
-            }
-            let restriction = match restriction {
-                Restriction::Password => "login",
-                Restriction::Allow | Restriction::Deny => "list of addresses",
-                Restriction::Auth => "forward authentication",
-            };
-            return Err(format!(
-                "service `{}` is public at {name} without the {restriction} that its Compose file \
-                 asks for, and adding it may lock visitors out. If it is still right, run \
-                 `disco up` or `disco apply` with `--add-protection`. To keep the site open, \
-                 delete the Traefik labels or routes that ask for it",
-                project.short_name(service)
-            ));
-        }
-        Ok(())
-    }
-
     /// Checks that the service with this `spec` may listen on each port that its `public` routes
     /// lead to. Also checks that each service which authenticates their requests exists, runs
     /// permanently, and may listen on the port that the route names.
@@ -164,6 +131,43 @@ impl State {
         let is_declared = spec.external.is_none()
             && spec.ports.iter().any(|port| !port.udp && port.port == number);
         is_declared || spec.has_address() || self.first_port(spec) == Some(number)
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Checks that no deployed site gains a restriction of its Compose file unasked. It has been
+    /// served without it, so the login server may be dead, or the list of addresses outdated.
+    /// `declaration` is what `version` has declared, before it is completed.
+    pub(crate) fn check_locks_nobody_out(
+        &self,
+        project: &ProjectName,
+        version: &ModuleSet,
+        declaration: &Declaration,
+    ) -> Result<(), String> {
+        for (service, spec) in &declaration.services {
+            let deployed = self.services.get(service).and_then(|it| it.spec().public.as_deref());
+            let (Some(deployed), Some(public)) = (deployed, &spec.public) else { continue };
+            let added = public.inherited.iter().find(|(name, kind)| lacks(deployed, name, *kind));
+            let Some((name, restriction)) = added else { continue };
+            // A preview may have a password of its own in place of the routes' passwords.
+            if version.scope().adds_protection || self.preview_site(project).is_some() {
+                return Ok(());
+            }
+            let restriction = match restriction {
+                Restriction::Password => "login",
+                Restriction::Allow | Restriction::Deny => "list of addresses",
+                Restriction::Auth => "forward authentication",
+            };
+            return Err(format!(
+                "service `{}` is public at {name} without the {restriction} that its Compose file \
+                 asks for, and adding it may lock visitors out. If it is still right, run \
+                 `disco up` or `disco apply` with `--add-protection`. To keep the site open, \
+                 delete the Traefik labels or routes that ask for it",
+                project.short_name(service)
+            ));
+        }
+        Ok(())
     }
 }
 

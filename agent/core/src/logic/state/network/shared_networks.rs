@@ -9,6 +9,7 @@ use disco_model::{
 };
 use std::cmp::Reverse;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// The service whose tasks get the connections for this one.
     pub(in crate::logic::state) fn network_owner_or_self<'a>(
@@ -50,7 +51,10 @@ impl State {
             .min_by_key(|task| (Reverse(task.version), guest_count(task)))
             .map(|task| task.number)
     }
+}
 
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     pub(crate) fn has_lost_its_owner(&self, task: &TaskRecord) -> bool {
         task.shares_network_with
             .is_some_and(|owner| self.tasks.get(&owner).is_none_or(|owner| !owner.should_run))

@@ -41,6 +41,7 @@ fn drop_names_that_shadow_host_names(tasks: &mut [TaskAddress]) {
     }
 }
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Builds the part of the cluster's network that `node` must know.
     ///

@@ -53,79 +53,10 @@ fn builder_container(builder: Image, secrets: &[String]) -> ContainerSpec {
     }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     fn pushed_image(&self, name: &str) -> Option<Image> {
         Some(Image { name: name.into(), digest: Some(self.images.as_ref()?.get(name)?.digest) })
-    }
-
-    /// Returns what a client needs to plan builds on nodes, above all the CPU architectures for
-    /// which each image must be built. The caller adds the client's permissions to the result.
-    ///
-    /// `declared` holds the services that the project is about to deploy. `local_images` names the
-    /// images to build, relative to the project.
-    pub(crate) fn planned_builds(
-        &self,
-        project: &ProjectName,
-        declared: &Declaration,
-        local_images: &[String],
-    ) -> PlannedBuilds {
-        let with_architectures = |name: &String| {
-            let full_name = project.image_name(name);
-            let users = declared.services.iter().filter(|(_, spec)| uses_image(spec, &full_name));
-            let architectures = users
-                .flat_map(|(service, spec)| self.architectures_for_service(service, spec))
-                .collect();
-            (name.clone(), architectures)
-        };
-        // Build options apply to the whole cluster, and only its default project sets them.
-        let is_default_project = project.is_first();
-        let stored_options = &self.script.builds;
-        let options = if is_default_project { &declared.builds } else { stored_options };
-        // `BUILDER` is the name of the builder image, which may not have been pushed yet.
-        let builder_architectures =
-            self.pushed_image(BUILDER).and_then(|image| self.architectures_of(&image).cloned());
-        PlannedBuilds {
-            options: options.as_deref().cloned(),
-            needed_architectures: local_images.iter().map(with_architectures).collect(),
-            node_architectures: self.architectures_of_nodes(&|node| !node.is_device()),
-            builder_architectures: builder_architectures.unwrap_or_default(),
-            // If a service uses the builder image, the client must push that image even if it
-            // builds nothing.
-            runs_builder: declared.services.values().any(|spec| uses_image(spec, BUILDER)),
-            ..PlannedBuilds::default()
-        }
-    }
-
-    /// Returns the CPU architectures of the nodes on which a service may run. A node that accepts
-    /// no tasks now counts only if it has one of the service's volumes, or if there is no other
-    /// node.
-    fn architectures_for_service(&self, service: &str, spec: &ServiceSpec) -> Architectures {
-        let has_volume = |node: &NodeRecord| {
-            let mut volumes = spec.stateful_mounts().filter_map(|name| self.volume(name));
-            volumes.any(|volume| volume.node == node.id)
-        };
-        let is_selected = |node: &NodeRecord| {
-            let is_placed_on_devices = node.is_device() || self.has_devices_for(service, spec);
-            has_labels(node, spec) && (!is_placed_on_devices || self.admits(node, service, spec))
-        };
-        // An absent device gets the image when it returns.
-        let of_likely_nodes = self.architectures_of_nodes(&|node| {
-            is_selected(node) && (self.takes_tasks(node) || node.is_device() || has_volume(node))
-        });
-        if !of_likely_nodes.is_empty() {
-            return of_likely_nodes;
-        }
-        self.architectures_of_nodes(&is_selected)
-    }
-
-    /// Returns the CPU architectures of the nodes that match `filter` and are not leaving the
-    /// cluster.
-    fn architectures_of_nodes(&self, filter: &dyn Fn(&NodeRecord) -> bool) -> Architectures {
-        self.nodes
-            .values()
-            .filter(|node| !self.is_leaving(node) && filter(node))
-            .filter_map(|node| node.architecture.clone())
-            .collect()
     }
 
     /// Starts a build, as a temporary service with one task. The log `index` makes its name unique.
@@ -316,5 +247,78 @@ impl State {
         let must_wait =
             self.services.values().any(is_ahead) || self.tasks.values().any(is_building);
         must_wait.then(|| format!("it waits for another build on {}", node.name))
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns what a client needs to plan builds on nodes, above all the CPU architectures for
+    /// which each image must be built. The caller adds the client's permissions to the result.
+    ///
+    /// `declared` holds the services that the project is about to deploy. `local_images` names the
+    /// images to build, relative to the project.
+    pub(crate) fn planned_builds(
+        &self,
+        project: &ProjectName,
+        declared: &Declaration,
+        local_images: &[String],
+    ) -> PlannedBuilds {
+        let with_architectures = |name: &String| {
+            let full_name = project.image_name(name);
+            let users = declared.services.iter().filter(|(_, spec)| uses_image(spec, &full_name));
+            let architectures = users
+                .flat_map(|(service, spec)| self.architectures_for_service(service, spec))
+                .collect();
+            (name.clone(), architectures)
+        };
+        // Build options apply to the whole cluster, and only its default project sets them.
+        let is_default_project = project.is_first();
+        let stored_options = &self.script.builds;
+        let options = if is_default_project { &declared.builds } else { stored_options };
+        // `BUILDER` is the name of the builder image, which may not have been pushed yet.
+        let builder_architectures =
+            self.pushed_image(BUILDER).and_then(|image| self.architectures_of(&image).cloned());
+        PlannedBuilds {
+            options: options.as_deref().cloned(),
+            needed_architectures: local_images.iter().map(with_architectures).collect(),
+            node_architectures: self.architectures_of_nodes(&|node| !node.is_device()),
+            builder_architectures: builder_architectures.unwrap_or_default(),
+            // If a service uses the builder image, the client must push that image even if it
+            // builds nothing.
+            runs_builder: declared.services.values().any(|spec| uses_image(spec, BUILDER)),
+            ..PlannedBuilds::default()
+        }
+    }
+
+    /// Returns the CPU architectures of the nodes on which a service may run. A node that accepts
+    /// no tasks now counts only if it has one of the service's volumes, or if there is no other
+    /// node.
+    fn architectures_for_service(&self, service: &str, spec: &ServiceSpec) -> Architectures {
+        let has_volume = |node: &NodeRecord| {
+            let mut volumes = spec.stateful_mounts().filter_map(|name| self.volume(name));
+            volumes.any(|volume| volume.node == node.id)
+        };
+        let is_selected = |node: &NodeRecord| {
+            let is_placed_on_devices = node.is_device() || self.has_devices_for(service, spec);
+            has_labels(node, spec) && (!is_placed_on_devices || self.admits(node, service, spec))
+        };
+        // An absent device gets the image when it returns.
+        let of_likely_nodes = self.architectures_of_nodes(&|node| {
+            is_selected(node) && (self.takes_tasks(node) || node.is_device() || has_volume(node))
+        });
+        if !of_likely_nodes.is_empty() {
+            return of_likely_nodes;
+        }
+        self.architectures_of_nodes(&is_selected)
+    }
+
+    /// Returns the CPU architectures of the nodes that match `filter` and are not leaving the
+    /// cluster.
+    fn architectures_of_nodes(&self, filter: &dyn Fn(&NodeRecord) -> bool) -> Architectures {
+        self.nodes
+            .values()
+            .filter(|node| !self.is_leaving(node) && filter(node))
+            .filter_map(|node| node.architecture.clone())
+            .collect()
     }
 }

@@ -67,6 +67,7 @@ fn secret_for_text<'a>(
     is_same.then_some((name, secret))
 }
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns whether `convert_plain_text` would change a spec.
     pub(crate) fn has_plain_text(&self, version: &ModuleSet, declaration: &Declaration) -> bool {
@@ -76,7 +77,10 @@ impl State {
             pairs.any(|(text, template)| secret_for_text(template, text, version).is_some())
         })
     }
+}
 
+/// Frozen: replaying the log can call these methods.
+impl State {
     /// Replaces plain text in the stored specs with the secrets that `declaration` has in its
     /// place, if they have the same value. Releases before feature level 14 stored variables in
     /// hooks and health checks that way. The deploy then finds nothing changed, and restarts no

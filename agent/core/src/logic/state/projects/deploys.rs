@@ -35,6 +35,7 @@ use std::ops::Bound;
 const TRIES_MAX: u32 = 5;
 const ERROR_BYTES_MAX: usize = 1024;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the services that deploy projects from git, each with its options. `cluster.deploy`
     /// declares them, and their names share a prefix.
@@ -61,61 +62,6 @@ impl State {
             .get_mut(&service_of(project))
             .filter(|service| service.spec().deploy.is_some())?;
         Some(service.deploy.get_or_insert_default())
-    }
-
-    /// Returns the deploy options (a `DeploySource`) for the task of a deploy service. These are
-    /// the options of `cluster.deploy()`, plus facts that only the cluster knows. Returns `None`
-    /// for any other service.
-    pub(crate) fn source_for_task(&self, service: &ServiceRecord) -> Option<DeploySource> {
-        let mut source = service.spec().deploy.as_deref()?.clone();
-        // The task gets each of the user's variables with a prefix: `FOO` arrives as `APPLY_FOO`.
-        // It must not pass secret ones to image builds, so tell it which names are safe. Those are
-        // the ones in `env`, because a spec keeps its secrets elsewhere.
-        let plain_variables =
-            service.spec().env.keys().filter_map(|name| name.strip_prefix(APPLY_PREFIX));
-        source.build_args.get_or_insert_default().extend(plain_variables.map(String::from));
-        // A preview is first evaluated with production's public host name, so that it declares the
-        // same services as production. A later step replaces the host names with the preview's own.
-        if let Some(preview) = self.preview_info(&source.project())
-            && let Some(production_name) = self.deploy_public_name(&preview.parent)
-        {
-            source.public = Some(production_name.host);
-        }
-        Some(source)
-    }
-
-    /// Returns the client certificate with which the task of this deploy service calls the cluster,
-    /// together with that task. Returns `None` if the task is being stopped or has an outdated
-    /// spec, because its certificate may carry permissions that were since revoked.
-    pub(crate) fn valid_deploy_certificate<'a>(
-        &'a self,
-        service: &'a ServiceRecord,
-    ) -> Option<(&'a DeployCertificate, &'a TaskRecord)> {
-        let certificate = service.deploy.as_ref()?.certificate.as_ref()?;
-        let task = self.tasks.get(&certificate.task)?;
-        let is_current = task.should_run && task.version == service.version;
-        is_current.then_some((certificate, task))
-    }
-
-    pub(in crate::logic::state) fn deploy_certificate_keys(
-        &self,
-    ) -> impl Iterator<Item = PublicKey> {
-        self.deploy_services().filter_map(|(service, _)| {
-            Some(PublicKey(self.valid_deploy_certificate(service)?.0.key.clone()))
-        })
-    }
-
-    /// Whether a client with these `permissions` (`None` means unlimited) may send reports in place
-    /// of the project's deploy service. A report decides which commit is deployed, so the client
-    /// needs every permission that this service has.
-    pub(crate) fn may_report_deploy(
-        &self,
-        project: &ProjectName,
-        permissions: Option<Permissions>,
-    ) -> bool {
-        let Some((_, source)) = self.deploy_service_of(project) else { return true };
-        let required = Some(source.permissions());
-        Permissions::intersection(permissions, required) == required
     }
 
     pub(super) fn store_deploy_certificate(
@@ -465,6 +411,64 @@ impl State {
                 record.pin = number.map(PinnedCommit::Version);
             }
         }
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns the deploy options (a `DeploySource`) for the task of a deploy service. These are
+    /// the options of `cluster.deploy()`, plus facts that only the cluster knows. Returns `None`
+    /// for any other service.
+    pub(crate) fn source_for_task(&self, service: &ServiceRecord) -> Option<DeploySource> {
+        let mut source = service.spec().deploy.as_deref()?.clone();
+        // The task gets each of the user's variables with a prefix: `FOO` arrives as `APPLY_FOO`.
+        // It must not pass secret ones to image builds, so tell it which names are safe. Those are
+        // the ones in `env`, because a spec keeps its secrets elsewhere.
+        let plain_variables =
+            service.spec().env.keys().filter_map(|name| name.strip_prefix(APPLY_PREFIX));
+        source.build_args.get_or_insert_default().extend(plain_variables.map(String::from));
+        // A preview is first evaluated with production's public host name, so that it declares the
+        // same services as production. A later step replaces the host names with the preview's own.
+        if let Some(preview) = self.preview_info(&source.project())
+            && let Some(production_name) = self.deploy_public_name(&preview.parent)
+        {
+            source.public = Some(production_name.host);
+        }
+        Some(source)
+    }
+
+    /// Returns the client certificate with which the task of this deploy service calls the cluster,
+    /// together with that task. Returns `None` if the task is being stopped or has an outdated
+    /// spec, because its certificate may carry permissions that were since revoked.
+    pub(crate) fn valid_deploy_certificate<'a>(
+        &'a self,
+        service: &'a ServiceRecord,
+    ) -> Option<(&'a DeployCertificate, &'a TaskRecord)> {
+        let certificate = service.deploy.as_ref()?.certificate.as_ref()?;
+        let task = self.tasks.get(&certificate.task)?;
+        let is_current = task.should_run && task.version == service.version;
+        is_current.then_some((certificate, task))
+    }
+
+    pub(in crate::logic::state) fn deploy_certificate_keys(
+        &self,
+    ) -> impl Iterator<Item = PublicKey> {
+        self.deploy_services().filter_map(|(service, _)| {
+            Some(PublicKey(self.valid_deploy_certificate(service)?.0.key.clone()))
+        })
+    }
+
+    /// Whether a client with these `permissions` (`None` means unlimited) may send reports in place
+    /// of the project's deploy service. A report decides which commit is deployed, so the client
+    /// needs every permission that this service has.
+    pub(crate) fn may_report_deploy(
+        &self,
+        project: &ProjectName,
+        permissions: Option<Permissions>,
+    ) -> bool {
+        let Some((_, source)) = self.deploy_service_of(project) else { return true };
+        let required = Some(source.permissions());
+        Permissions::intersection(permissions, required) == required
     }
 
     /// Describes for `disco status` how the project is deployed from git, or returns `None` if it

@@ -76,6 +76,7 @@ impl ClaimRules {
     }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Collects what is needed to decide which public hosts, host paths and volumes a new `version`
     /// of the project may use: above all, what the app's other environments use. `services` are
@@ -277,35 +278,6 @@ impl State {
         }
     }
 
-    /// Returns a status note for each public host, host path and volume that a staging environment
-    /// shares with its production environment.
-    pub(crate) fn sharing_notes(&self) -> Vec<String> {
-        let mut notes = Vec::new();
-        // A project with a name like `shop-test` is a staging copy if it has a production project.
-        for staging in self.possible_stagings() {
-            let Some(production) = self.production_of_project(staging) else { continue };
-            // Check both directions. `user` is the project whose services use a resource.
-            for (user, other) in [(staging, &production), (&production, staging)] {
-                let other_claims = self.present_claims(other);
-                for claim in self.present_claims(user) {
-                    let is_volume_of_other =
-                        matches!(&claim, Claim::Volume(name) if other.owns(name));
-                    // An overlap concerns both environments, so report it only for staging.
-                    let is_overlap =
-                        user == staging && other_claims.iter().any(|held| held.overlaps(&claim));
-                    if is_volume_of_other || is_overlap {
-                        notes.push(format!(
-                            "{} shares {claim} with {}",
-                            project_in_message(user),
-                            project_in_message(other)
-                        ));
-                    }
-                }
-            }
-        }
-        notes
-    }
-
     pub(super) fn production_of_project(&self, project: &ProjectName) -> Option<ProjectName> {
         self.production_of(&self.environment(project))
     }
@@ -403,6 +375,38 @@ impl State {
             }
         }
         false
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns a status note for each public host, host path and volume that a staging environment
+    /// shares with its production environment.
+    pub(crate) fn sharing_notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        // A project with a name like `shop-test` is a staging copy if it has a production project.
+        for staging in self.possible_stagings() {
+            let Some(production) = self.production_of_project(staging) else { continue };
+            // Check both directions. `user` is the project whose services use a resource.
+            for (user, other) in [(staging, &production), (&production, staging)] {
+                let other_claims = self.present_claims(other);
+                for claim in self.present_claims(user) {
+                    let is_volume_of_other =
+                        matches!(&claim, Claim::Volume(name) if other.owns(name));
+                    // An overlap concerns both environments, so report it only for staging.
+                    let is_overlap =
+                        user == staging && other_claims.iter().any(|held| held.overlaps(&claim));
+                    if is_volume_of_other || is_overlap {
+                        notes.push(format!(
+                            "{} shares {claim} with {}",
+                            project_in_message(user),
+                            project_in_message(other)
+                        ));
+                    }
+                }
+            }
+        }
+        notes
     }
 }
 

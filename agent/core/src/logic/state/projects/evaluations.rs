@@ -9,6 +9,7 @@ use disco_model::{
     projects::{evaluation::SealedEvaluation, project::ProjectName, script::ScriptRecord},
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     pub(crate) fn evaluations_bytes(&self) -> usize {
         self.projects().filter_map(|project| self.script_of(project)).map(evaluations_bytes).sum()

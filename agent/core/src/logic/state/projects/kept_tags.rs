@@ -15,6 +15,7 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the remembered digests of the project's image tags that its services do not already
     /// show, for example after `disco pull` or `disco down`.

@@ -11,6 +11,7 @@ use disco_model::{
 /// A page of a listing ends once its keys and values exceed this many bytes.
 const PAGE_BYTES_MAX: usize = 256 * 1024;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Sets a key of the project, and creates the project if necessary. The log `index` becomes the
     /// key's version. Refuses an invalid key or value, and a write that would exceed the cluster's
@@ -75,7 +76,10 @@ impl State {
         }
         CommandOutcome::Existed(removed.is_some())
     }
+}
 
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Returns up to `limit` of the project's entries whose keys start with `prefix` and sort after
     /// `after`. The flag says whether there are more.
     /// Each entry has the key, the value, and the log index of its last write. A page also ends

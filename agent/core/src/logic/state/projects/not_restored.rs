@@ -9,6 +9,7 @@ use crate::logic::state::State;
 use disco_model::projects::{project::ProjectName, script::ModuleSet};
 use std::collections::BTreeSet;
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns the services that differ from the version to which the project was rolled back, such
     /// as a database that had to keep its new image. The list is empty unless the deployed version

@@ -20,6 +20,7 @@ const MACHINE_OPTIONS: [&str; 4] = ["max_launches_per_hour", "max_nodes", "nodes
 /// What messages call the option `to` of `cluster.backups()`.
 const DESTINATION: &str = "the backup destination";
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Marks the options that the declaration of a new version lacks, so that they are reset. A
     /// rollback resets nothing, and so gets the current backup destination if it names none.
@@ -100,27 +101,6 @@ impl State {
         ))
     }
 
-    /// Returns the plan's lines about guarded resets, and about options that stay although
-    /// `declaration` lacks them.
-    pub(crate) fn option_lines(
-        &self,
-        project: &ProjectName,
-        declaration: &Declaration,
-    ) -> Vec<PlannedChange> {
-        let mut lines = Vec::new();
-        let options = self.guarded_resets(project, declaration);
-        if !options.is_empty() {
-            lines.push(PlannedChange::OptionsReset { options });
-        }
-        if let Some(origins) = self.option_origins(project) {
-            let options = Vec::from_iter(&origins.inherited - &declaration.settings.options());
-            if !options.is_empty() {
-                lines.push(PlannedChange::OptionsKept { options });
-            }
-        }
-        lines
-    }
-
     /// Whether the project was deployed before the upgrade, so that the state has yet to learn which
     /// options its script declares.
     pub(crate) fn lacks_option_origins(&self, project: &ProjectName) -> bool {
@@ -172,5 +152,29 @@ impl State {
         origins.stored.copy_options(&options, new);
         origins.inherited = &origins.inherited - &options;
         new.copy_options(&origins.declared, &self.settings);
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns the plan's lines about guarded resets, and about options that stay although
+    /// `declaration` lacks them.
+    pub(crate) fn option_lines(
+        &self,
+        project: &ProjectName,
+        declaration: &Declaration,
+    ) -> Vec<PlannedChange> {
+        let mut lines = Vec::new();
+        let options = self.guarded_resets(project, declaration);
+        if !options.is_empty() {
+            lines.push(PlannedChange::OptionsReset { options });
+        }
+        if let Some(origins) = self.option_origins(project) {
+            let options = Vec::from_iter(&origins.inherited - &declaration.settings.options());
+            if !options.is_empty() {
+                lines.push(PlannedChange::OptionsKept { options });
+            }
+        }
+        lines
     }
 }

@@ -15,27 +15,12 @@ use disco_model::{
     services::service::ServiceSpec,
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the permissions that limit the project's current version, because a deploy
     /// certificate has applied it. `None` means no limits.
     pub(crate) fn permissions_of(&self, project: &ProjectName) -> Option<Permissions> {
         self.script_of(project)?.permissions()
-    }
-
-    /// Returns the spec that a node gets for a task of this service. Drops its `oom_score_adj` if
-    /// the project's permissions do not allow that value.
-    pub(in crate::logic::state) fn permitted_spec(
-        &self,
-        service: &str,
-        mut spec: ServiceSpec,
-    ) -> ServiceSpec {
-        let permissions = self.permissions_of(&ProjectName::from_full_name(service));
-        if permissions.is_some_and(|permissions| permissions.ignores_oom_score(&spec))
-            && let Some(options) = spec.container_options_mut()
-        {
-            options.oom_score_adj = None;
-        }
-        spec
     }
 
     /// Checks that a declaration stays within the `permissions` of the deploy certificate that has
@@ -248,6 +233,45 @@ impl State {
         Ok(())
     }
 
+    /// Prevents a rollback of the project's services that have a stored spec beyond these
+    /// `permissions`. Otherwise a deploy certificate could gain permissions through a rollback, for
+    /// example after an update that fails on purpose.
+    pub(super) fn forbid_rollbacks_beyond_permissions(
+        &mut self,
+        project: &ProjectName,
+        permissions: Permissions,
+    ) {
+        let is_beyond = |name: &str, spec: &ServiceSpec| {
+            permissions.check_service(name, spec, spec.external.as_deref()).is_err()
+        };
+        let services = self.services.iter().filter(|(name, _)| project.owns(name));
+        let names = services
+            .filter(|(name, service)| service.specs.values().any(|spec| is_beyond(name, spec)))
+            .map(|(name, _)| name.clone());
+        for name in names.collect::<Vec<_>>() {
+            self.forget_earlier_versions(&name);
+        }
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns the spec that a node gets for a task of this service. Drops its `oom_score_adj` if
+    /// the project's permissions do not allow that value.
+    pub(in crate::logic::state) fn permitted_spec(
+        &self,
+        service: &str,
+        mut spec: ServiceSpec,
+    ) -> ServiceSpec {
+        let permissions = self.permissions_of(&ProjectName::from_full_name(service));
+        if permissions.is_some_and(|permissions| permissions.ignores_oom_score(&spec))
+            && let Some(options) = spec.container_options_mut()
+        {
+            options.oom_score_adj = None;
+        }
+        spec
+    }
+
     /// Checks that a deploy certificate for `project` may restart the service `name`, or run
     /// programs in it. The service must belong to the project, and must not be an image build.
     ///
@@ -286,26 +310,6 @@ impl State {
         let running =
             self.tasks_of(name).filter(|task| task.should_run || !task.last_report.state.ended());
         current.into_iter().chain(running.filter_map(|task| self.spec_of(task)))
-    }
-
-    /// Prevents a rollback of the project's services that have a stored spec beyond these
-    /// `permissions`. Otherwise a deploy certificate could gain permissions through a rollback, for
-    /// example after an update that fails on purpose.
-    pub(super) fn forbid_rollbacks_beyond_permissions(
-        &mut self,
-        project: &ProjectName,
-        permissions: Permissions,
-    ) {
-        let is_beyond = |name: &str, spec: &ServiceSpec| {
-            permissions.check_service(name, spec, spec.external.as_deref()).is_err()
-        };
-        let services = self.services.iter().filter(|(name, _)| project.owns(name));
-        let names = services
-            .filter(|(name, service)| service.specs.values().any(|spec| is_beyond(name, spec)))
-            .map(|(name, _)| name.clone());
-        for name in names.collect::<Vec<_>>() {
-            self.forget_earlier_versions(&name);
-        }
     }
 }
 

@@ -11,6 +11,7 @@ use disco_model::{
     base::codec::fingerprint_of, projects::project::ProjectName, refusal::RefusalReason,
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns a fingerprint of the state on which a plan is based: everything in the project that
     /// an apply replaces. If the fingerprint has changed when the plan is applied, the plan is

@@ -13,6 +13,7 @@ use disco_model::{
     services::{service_record::ServiceRecord, task::TaskState},
 };
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Describes the project for the status, if it is the preview of a git branch.
     pub(crate) fn preview_view(&self, project: &ProjectName) -> Option<PreviewView> {
@@ -32,13 +33,6 @@ impl State {
             _ => "running",
         };
         Some(PreviewView { parent: preview.parent.clone(), branch: preview.branch.clone(), state })
-    }
-
-    /// Whether the preview is being deployed, is pinned, or has a public service that is awake.
-    pub(super) fn is_preview_in_use(&self, project: &ProjectName) -> bool {
-        let record = self.record_of_deploy(project);
-        record.is_some_and(|record| record.current_attempt.is_some() || record.pin.is_some())
-            || self.has_awake_public_service(project)
     }
 
     /// Whether a problem affects only previews, so that it should raise no alarm. A problem of a
@@ -78,6 +72,16 @@ impl State {
             }),
             _ => false,
         }
+    }
+}
+
+/// Frozen: replaying the log can call these methods.
+impl State {
+    /// Whether the preview is being deployed, is pinned, or has a public service that is awake.
+    pub(super) fn is_preview_in_use(&self, project: &ProjectName) -> bool {
+        let record = self.record_of_deploy(project);
+        record.is_some_and(|record| record.current_attempt.is_some() || record.pin.is_some())
+            || self.has_awake_public_service(project)
     }
 
     fn record_of_deploy(&self, project: &ProjectName) -> Option<&DeployRecord> {

@@ -45,6 +45,7 @@ enum PreviewChange {
     Remove(ProjectName),
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Whether this service deploys a preview. The cluster creates such services; the first project
     /// does not declare them.
@@ -58,23 +59,8 @@ impl State {
         self.preview_info(&ProjectName::from_full_name(full_name)).is_some()
     }
 
-    pub(in crate::logic::state) fn preview_site(
-        &self,
-        project: &ProjectName,
-    ) -> Option<&PreviewSite> {
-        self.preview_info(project)?;
-        preview_site_of_deploy_service(self.services.get(&service_of(project))?)
-    }
-
     fn preview_options(&self, project: &ProjectName) -> Option<&PreviewOptions> {
         self.deploy_service_of(&self.preview_info(project)?.parent)?.1.previews.as_deref()
-    }
-
-    /// The secret with the logins for a service of a preview.
-    pub(in crate::logic::state) fn preview_password(&self, service: &str) -> Option<SecretName> {
-        let name =
-            self.preview_options(&ProjectName::from_full_name(service))?.password.as_ref()?;
-        Some(SecretName::new(ProjectName::FIRST, name))
     }
 
     /// Returns the wildcard name, like `*.preview.example.com`, that stands for the hosts of a
@@ -83,17 +69,6 @@ impl State {
     pub(crate) fn preview_wildcard(&self, service: &str) -> Option<&str> {
         let options = self.preview_options(&ProjectName::from_full_name(service))?;
         (options.certificate.is_some() || self.sets_dns()).then_some(&options.public)
-    }
-
-    /// Returns the secret with the certificate that a user has provided for the previews' wildcard
-    /// `host`.
-    pub(in crate::logic::state) fn preview_certificate(&self, host: &str) -> Option<SecretName> {
-        let all_options =
-            self.deploy_services().filter_map(|(_, source)| source.previews.as_deref());
-        let mut names = all_options
-            .filter(|options| options.public == host)
-            .flat_map(|options| &options.certificate);
-        names.next().map(|name| SecretName::new(ProjectName::FIRST, name))
     }
 
     /// Returns how many tasks (0 or 1) the deploy service of a preview should have, or `None` for
@@ -157,11 +132,6 @@ impl State {
                 record.awaits_poll = true;
             }
         }
-    }
-
-    /// Whether `update_previews` would change something at that time.
-    pub(crate) fn previews_are_due(&self, now_ms: u64) -> bool {
-        self.next_preview_change(now_ms).is_some()
     }
 
     /// Creates, updates, parks and removes previews until they match the branches and options. A
@@ -451,13 +421,6 @@ impl State {
             && origins.any(|origin| *origin != Some(SecretOrigin::Generated))
     }
 
-    /// Removes all previews from a restored cluster, which lacks their data. They are recreated
-    /// empty.
-    pub(in crate::logic::state) fn remove_previews(&mut self) {
-        let previews: Vec<_> = self.previews().map(|(project, _)| project.clone()).collect();
-        previews.iter().for_each(|project| self.remove_preview(project));
-    }
-
     /// Removes a preview's project and the service that deploys it. Its volumes go into the trash,
     /// and are deleted at once if its git branch was deleted.
     fn remove_preview(&mut self, project: &ProjectName) {
@@ -578,6 +541,47 @@ impl State {
             ));
         }
         Ok(())
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    pub(in crate::logic::state) fn preview_site(
+        &self,
+        project: &ProjectName,
+    ) -> Option<&PreviewSite> {
+        self.preview_info(project)?;
+        preview_site_of_deploy_service(self.services.get(&service_of(project))?)
+    }
+
+    /// The secret with the logins for a service of a preview.
+    pub(in crate::logic::state) fn preview_password(&self, service: &str) -> Option<SecretName> {
+        let name =
+            self.preview_options(&ProjectName::from_full_name(service))?.password.as_ref()?;
+        Some(SecretName::new(ProjectName::FIRST, name))
+    }
+
+    /// Returns the secret with the certificate that a user has provided for the previews' wildcard
+    /// `host`.
+    pub(in crate::logic::state) fn preview_certificate(&self, host: &str) -> Option<SecretName> {
+        let all_options =
+            self.deploy_services().filter_map(|(_, source)| source.previews.as_deref());
+        let mut names = all_options
+            .filter(|options| options.public == host)
+            .flat_map(|options| &options.certificate);
+        names.next().map(|name| SecretName::new(ProjectName::FIRST, name))
+    }
+
+    /// Whether `update_previews` would change something at that time.
+    pub(crate) fn previews_are_due(&self, now_ms: u64) -> bool {
+        self.next_preview_change(now_ms).is_some()
+    }
+
+    /// Removes all previews from a restored cluster, which lacks their data. They are recreated
+    /// empty.
+    pub(in crate::logic::state) fn remove_previews(&mut self) {
+        let previews: Vec<_> = self.previews().map(|(project, _)| project.clone()).collect();
+        previews.iter().for_each(|project| self.remove_preview(project));
     }
 
     /// Returns a warning for each preview that would be removed if `project` deployed

@@ -47,6 +47,7 @@ pub struct PreviewInfo {
     pub is_parked: Option<bool>,
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Iterates over all projects: the first project, and then the others sorted by name.
     pub fn projects(&self) -> impl Iterator<Item = &ProjectName> {

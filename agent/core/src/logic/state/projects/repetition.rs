@@ -20,6 +20,7 @@ use disco_model::{
 /// so every apply is then stored.
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns the id of the project's current version, if applying the version `new` would change
     /// nothing. `declared` is what the script of `new` has produced. `evaluation` is the same run's

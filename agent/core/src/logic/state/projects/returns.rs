@@ -23,6 +23,7 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Records the effect of the project's current version: which services it changes, and their
     /// new fingerprints. A rollback uses this to undo exactly those changes.

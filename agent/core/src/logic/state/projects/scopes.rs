@@ -21,6 +21,7 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Completes the `declaration` that the script of `version` has produced, with what only the
     /// cluster knows: shared networks and volumes, the services that a partial deploy skips,
@@ -150,6 +151,97 @@ impl State {
         untouched.map(|service| (service.name.clone(), service.spec().clone())).collect()
     }
 
+    /// Returns a warning for each `external` network and volume of `version` that will not be
+    /// shared with other projects, although the user probably expects that.
+    pub(crate) fn sharing_warnings(
+        &self,
+        project: &ProjectName,
+        version: &ModuleSet,
+        declaration: &Declaration,
+    ) -> Vec<String> {
+        let scope = version.scope();
+        // A version has the permissions of the client that deployed it, or `None` if they are
+        // unlimited. Without the permission `projects`, nothing is shared.
+        let may_share = version.permissions.is_none_or(|granted| granted.has(Permission::Projects));
+        if !may_share {
+            let permission_warning = |name| {
+                Permission::Projects
+                    .missing(&format!("the external `{name}` is not shared with other projects"))
+            };
+            return scope.networks.iter().chain(&scope.volumes).map(permission_warning).collect();
+        }
+        // Otherwise, warn if another project keeps a network of the same name private. Also warn if
+        // a volume will start empty although another project has one of that name, as when staging
+        // is denied production's volume.
+        let environment_rules = self.claim_rules(project, version, &declaration.services);
+        let about_networks = scope
+            .networks
+            .iter()
+            .filter_map(|network| self.private_network_warning(project, network));
+        let about_volumes = scope
+            .volumes
+            .iter()
+            .filter_map(|volume| self.empty_volume_warning(project, volume, &environment_rules));
+        about_networks.chain(about_volumes).collect()
+    }
+
+    /// Returns a warning if another project has a private network with the name of this project's
+    /// external `network`. The two are not connected.
+    fn private_network_warning(&self, project: &ProjectName, network: &str) -> Option<String> {
+        for service in self.services.values() {
+            let other = ProjectName::from_full_name(&service.name);
+            // The networks of the cluster's first project have no prefix, so they are shared
+            // anyway.
+            if other == *project || other.is_first() {
+                continue;
+            }
+            if service.spec().network_names().any(|name| name == other.full_name(network)) {
+                return Some(format!(
+                    "project `{other}` has a network `{network}` of its own: to share it, declare \
+                     it `external` in that project, and deploy that project again"
+                ));
+            }
+        }
+        None
+    }
+
+    /// Returns a warning if the project's external `volume` will start empty although other
+    /// projects have volumes of that name: either several match, or the match belongs to another
+    /// environment of the same app, such as production.
+    fn empty_volume_warning(
+        &self,
+        project: &ProjectName,
+        volume: &str,
+        environment_rules: &ClaimRules,
+    ) -> Option<String> {
+        let own_name = project.full_name(volume);
+        if self.volume(&own_name).is_some() {
+            return None;
+        }
+        // Find the other projects' volumes of this name that the project may use. A staging project
+        // may not use production's, unless a user has allowed that.
+        let candidates = self.external_volume_candidates(&own_name, environment_rules);
+        let reason = match candidates.len() {
+            0 => {
+                // Warn only if a volume of this name exists, and another environment of the app
+                // owns or uses it. `holder` finds that environment.
+                let other_volume = *self.volumes_with_same_docker_name(&own_name).first()?;
+                let other_environment =
+                    environment_rules.holder(&Claim::Volume(other_volume.into()))?;
+                let holder = project_in_message(other_environment);
+                let advice = environment_rules.how_to_share([other_volume]);
+                format!("{holder} keeps its volume separate; {advice}")
+            }
+            // The project gets the only match, so its volume does not start empty.
+            1 => return None,
+            _ => format!("it could be {}", candidates.join(" or ")),
+        };
+        Some(format!("the external volume `{volume}` starts empty: {reason}"))
+    }
+}
+
+/// Frozen: replaying the log can call these methods.
+impl State {
     /// Saves the specs and Compose secrets of the services that a partial deploy skips. They go
     /// into the project's current version, so that a rollback to that version can restore those
     /// services too. Call this when the version takes effect, before its secrets are set.
@@ -409,94 +501,6 @@ impl State {
                 && !self.is_of_preview(name)
         };
         self.volumes().map(|(name, _)| name).filter(is_namesake).collect()
-    }
-
-    /// Returns a warning for each `external` network and volume of `version` that will not be
-    /// shared with other projects, although the user probably expects that.
-    pub(crate) fn sharing_warnings(
-        &self,
-        project: &ProjectName,
-        version: &ModuleSet,
-        declaration: &Declaration,
-    ) -> Vec<String> {
-        let scope = version.scope();
-        // A version has the permissions of the client that deployed it, or `None` if they are
-        // unlimited. Without the permission `projects`, nothing is shared.
-        let may_share = version.permissions.is_none_or(|granted| granted.has(Permission::Projects));
-        if !may_share {
-            let permission_warning = |name| {
-                Permission::Projects
-                    .missing(&format!("the external `{name}` is not shared with other projects"))
-            };
-            return scope.networks.iter().chain(&scope.volumes).map(permission_warning).collect();
-        }
-        // Otherwise, warn if another project keeps a network of the same name private. Also warn if
-        // a volume will start empty although another project has one of that name, as when staging
-        // is denied production's volume.
-        let environment_rules = self.claim_rules(project, version, &declaration.services);
-        let about_networks = scope
-            .networks
-            .iter()
-            .filter_map(|network| self.private_network_warning(project, network));
-        let about_volumes = scope
-            .volumes
-            .iter()
-            .filter_map(|volume| self.empty_volume_warning(project, volume, &environment_rules));
-        about_networks.chain(about_volumes).collect()
-    }
-
-    /// Returns a warning if another project has a private network with the name of this project's
-    /// external `network`. The two are not connected.
-    fn private_network_warning(&self, project: &ProjectName, network: &str) -> Option<String> {
-        for service in self.services.values() {
-            let other = ProjectName::from_full_name(&service.name);
-            // The networks of the cluster's first project have no prefix, so they are shared
-            // anyway.
-            if other == *project || other.is_first() {
-                continue;
-            }
-            if service.spec().network_names().any(|name| name == other.full_name(network)) {
-                return Some(format!(
-                    "project `{other}` has a network `{network}` of its own: to share it, declare \
-                     it `external` in that project, and deploy that project again"
-                ));
-            }
-        }
-        None
-    }
-
-    /// Returns a warning if the project's external `volume` will start empty although other
-    /// projects have volumes of that name: either several match, or the match belongs to another
-    /// environment of the same app, such as production.
-    fn empty_volume_warning(
-        &self,
-        project: &ProjectName,
-        volume: &str,
-        environment_rules: &ClaimRules,
-    ) -> Option<String> {
-        let own_name = project.full_name(volume);
-        if self.volume(&own_name).is_some() {
-            return None;
-        }
-        // Find the other projects' volumes of this name that the project may use. A staging project
-        // may not use production's, unless a user has allowed that.
-        let candidates = self.external_volume_candidates(&own_name, environment_rules);
-        let reason = match candidates.len() {
-            0 => {
-                // Warn only if a volume of this name exists, and another environment of the app
-                // owns or uses it. `holder` finds that environment.
-                let other_volume = *self.volumes_with_same_docker_name(&own_name).first()?;
-                let other_environment =
-                    environment_rules.holder(&Claim::Volume(other_volume.into()))?;
-                let holder = project_in_message(other_environment);
-                let advice = environment_rules.how_to_share([other_volume]);
-                format!("{holder} keeps its volume separate; {advice}")
-            }
-            // The project gets the only match, so its volume does not start empty.
-            1 => return None,
-            _ => format!("it could be {}", candidates.join(" or ")),
-        };
-        Some(format!("the external volume `{volume}` starts empty: {reason}"))
     }
 }
 

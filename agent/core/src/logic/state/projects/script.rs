@@ -58,6 +58,7 @@ struct DeclarationCause {
     rollback_scope: Option<PriorServices>,
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Applies `declaration`, the result of running the script of the project's `version`: creates,
     /// changes and removes its services, and sets its secrets, keys and options. `index` is the

@@ -19,6 +19,7 @@ const UNFILLED: &str = "[object Object]";
 /// After `encodeURIComponent`, as passwords in URLs usually are.
 const UNFILLED_IN_URL: &str = "%5Bobject%20Object%5D";
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns a problem for each service that runs with the text `[object Object]` where its
     /// script probably meant a secret. Earlier releases inserted that for a secret inside a text.
@@ -30,7 +31,10 @@ impl State {
             may_mean_secret(set, line).then_some(problem)
         })
     }
+}
 
+/// Frozen: replaying the log can call these methods.
+impl State {
     /// Refuses to give a service the real value of a secret for which an earlier release has
     /// inserted `[object Object]`. A database that was set up with that text as its password would
     /// lock its clients out. Any edit of the script counts as the user's confirmation, and lifts

@@ -23,6 +23,7 @@ use disco_model::{
 use minicbor::bytes::ByteVec;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the secret that overrides this Compose `variable` in `project`, if any.
     ///
@@ -50,12 +51,6 @@ impl State {
         });
         let candidates = [of_deploy, of_project].into_iter().flatten();
         candidates.max_by_key(|(_, record)| record.override_set_ms)
-    }
-
-    /// The secret that `cluster.deploy` passes to the project as this variable.
-    pub(crate) fn deploy_secret(&self, project: &ProjectName, variable: &str) -> Option<&String> {
-        let (service, _) = self.deploy_service_of(project)?;
-        service.spec().env_secrets.as_ref()?.get(&format!("{APPLY_PREFIX}{variable}"))
     }
 
     /// Returns `(fingerprint, is_overridden)` for a secret with Compose variables. The fingerprint
@@ -98,34 +93,6 @@ impl State {
             self.effective_fingerprint(project, old.composition.as_deref());
         let (after, is_overridden) = self.effective_fingerprint(project, new.composition.as_ref());
         if was_overridden || is_overridden { before != after } else { old.sealed != **new.value }
-    }
-
-    /// Returns the Compose variables whose overrides end if a deploy replaces the stored value
-    /// `old` with the incoming value `new`.
-    ///
-    /// Suppose that a user runs `disco secret set PASSWORD` on Monday, and on Tuesday a deploy
-    /// explicitly replaces that variable. Monday's secret overrides it in `old`, but not in `new`,
-    /// so the result has `PASSWORD`.
-    pub(crate) fn ended_overrides(
-        &self,
-        project: &ProjectName,
-        old: &SecretRecord,
-        new: &StackSecret<ByteVec>,
-    ) -> Vec<String> {
-        // Each use of a variable records when a deploy last replaced it. `override_of` ignores a
-        // secret that was set before then, so it can give different answers for `old` and `new`.
-        let is_overridden = |variable: &VariableUse| self.override_of(project, variable).is_some();
-        let was_overridden = |name: &String| {
-            old.variable_uses().any(|variable| variable.name == *name && is_overridden(variable))
-        };
-        let Some(composition) = &new.composition else { return Vec::new() };
-        let mut ended = Vec::new();
-        for variable in &composition.uses {
-            if !is_overridden(variable) && was_overridden(&variable.name) {
-                ended.push(variable.name.clone());
-            }
-        }
-        ended
     }
 
     /// Each variable in a secret of any project, with the name of that secret.
@@ -184,6 +151,43 @@ impl State {
             changed.entry(key.project).or_default().insert(key.name);
         }
         changed
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// The secret that `cluster.deploy` passes to the project as this variable.
+    pub(crate) fn deploy_secret(&self, project: &ProjectName, variable: &str) -> Option<&String> {
+        let (service, _) = self.deploy_service_of(project)?;
+        service.spec().env_secrets.as_ref()?.get(&format!("{APPLY_PREFIX}{variable}"))
+    }
+
+    /// Returns the Compose variables whose overrides end if a deploy replaces the stored value
+    /// `old` with the incoming value `new`.
+    ///
+    /// Suppose that a user runs `disco secret set PASSWORD` on Monday, and on Tuesday a deploy
+    /// explicitly replaces that variable. Monday's secret overrides it in `old`, but not in `new`,
+    /// so the result has `PASSWORD`.
+    pub(crate) fn ended_overrides(
+        &self,
+        project: &ProjectName,
+        old: &SecretRecord,
+        new: &StackSecret<ByteVec>,
+    ) -> Vec<String> {
+        // Each use of a variable records when a deploy last replaced it. `override_of` ignores a
+        // secret that was set before then, so it can give different answers for `old` and `new`.
+        let is_overridden = |variable: &VariableUse| self.override_of(project, variable).is_some();
+        let was_overridden = |name: &String| {
+            old.variable_uses().any(|variable| variable.name == *name && is_overridden(variable))
+        };
+        let Some(composition) = &new.composition else { return Vec::new() };
+        let mut ended = Vec::new();
+        for variable in &composition.uses {
+            if !is_overridden(variable) && was_overridden(&variable.name) {
+                ended.push(variable.name.clone());
+            }
+        }
+        ended
     }
 
     /// Returns what the `disco` client needs in order to compare a user's local Compose variables

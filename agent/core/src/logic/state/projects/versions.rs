@@ -40,6 +40,7 @@ const PATH_BYTES_MAX: usize = 256;
 /// How many versions the releases 69c97c8 and f15b0fb3 keep.
 const LEGACY_VERSIONS_KEPT: usize = 5;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     pub(in crate::logic::state) fn store_version_from_files(
         &mut self,
@@ -428,7 +429,10 @@ impl State {
             .flat_map(|script| &script.versions);
         sets.flat_map(|set| set.images.iter().flatten())
     }
+}
 
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Describes the project's stored versions for `disco history`.
     pub(crate) fn history(&self, project: &ProjectName) -> Vec<VersionView> {
         let Some(script) = self.script_of(project) else { return Vec::new() };

@@ -16,6 +16,7 @@ use disco_model::{
     },
 };
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// The command to propose if a node reports another architecture than its record has.
     pub(crate) fn architecture_change(&self, node: NodeId, reported: &str) -> Option<Command> {
@@ -23,7 +24,10 @@ impl State {
         (is_new && is_name(reported) && self.allows(levels::BUILDS))
             .then(|| Command::NodeArchitecture { node, architecture: reported.into() })
     }
+}
 
+/// Frozen: replaying the log can call these methods.
+impl State {
     pub(in crate::logic::state) fn node_architecture(
         &mut self,
         id: NodeId,

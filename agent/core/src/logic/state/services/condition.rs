@@ -49,6 +49,7 @@ pub(crate) enum Finding<'a> {
     Waits(&'a ServiceRecord, String),
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// The condition, as far as the state alone shows it.
     pub fn condition(&self, service: &ServiceRecord) -> Condition {

@@ -74,6 +74,7 @@ fn updated_observation(
     })
 }
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// The containers that this node must look for.
     pub(in crate::logic::state) fn containers_sought(
@@ -117,69 +118,6 @@ impl State {
         (docker != node.docker).then_some(Command::NodeDocker { node: id, docker })
     }
 
-    pub(in crate::logic::state) fn node_docker(
-        &mut self,
-        id: NodeId,
-        docker: Option<Box<DockerObservation>>,
-    ) -> CommandOutcome {
-        let Some(node) = self.nodes.get_mut(&id) else {
-            return CommandOutcome::refused("not_found", format!("no node {id}"));
-        };
-        node.docker = docker;
-        CommandOutcome::Done
-    }
-
-    /// Looks for the container `target` in what the nodes have reported about their Dockers. The
-    /// result is `AwaitingReport` while a node that could have the container has yet to report on
-    /// it.
-    fn search(&self, target: &DockerTarget) -> Search<'_> {
-        let mut matches = Vec::new();
-        let mut is_watched = false;
-        for node in self.nodes.values() {
-            if !may_have(node, target) {
-                continue;
-            }
-            let Some(docker) = node.docker.as_ref() else {
-                continue;
-            };
-            is_watched = true;
-            match docker.containers.get(&target.container) {
-                None if node.state != NodeState::Lost && docker.error.is_none() => {
-                    return Search::AwaitingReport;
-                }
-                Some(observed) if observed.presence != ContainerPresence::Absent => {
-                    matches.push((node, observed))
-                }
-                _ => {}
-            }
-        }
-        match matches[..] {
-            [] if is_watched => Search::Missing,
-            [] => Search::NoNodeWatchesDocker,
-            [(node, observed)] => Search::Found(node, observed),
-            _ => Search::Several(matches.iter().map(|(node, _)| node.name.clone()).collect()),
-        }
-    }
-
-    /// Returns the Docker container that the service refers to, with its node. Returns `None`
-    /// unless exactly one node is known to have it.
-    pub(crate) fn docker_container(
-        &self,
-        spec: &ServiceSpec,
-    ) -> Option<(&NodeRecord, &ContainerObservation)> {
-        if let Search::Found(node, observed) = self.search(spec.docker.as_ref()?) {
-            Some((node, observed))
-        } else {
-            None
-        }
-    }
-
-    /// Whether the service refers to a Docker container that some node has yet to report on.
-    pub(super) fn awaits_container_report(&self, service: &str) -> bool {
-        let target = self.services.get(service).and_then(|service| service.spec().docker.as_ref());
-        target.is_some_and(|target| matches!(self.search(target), Search::AwaitingReport))
-    }
-
     /// Returns the endpoint of the Docker container that a service refers to. A stopped container
     /// has an endpoint too, so that its links work again without a leader.
     pub(in crate::logic::state) fn docker_endpoint(
@@ -202,34 +140,6 @@ impl State {
             own_network: true,
             routed: None,
         })
-    }
-
-    /// The part of `may_run` that depends on the `spec` alone. The node must have the
-    /// service's labels, and be trusted with its secrets and data. If the service mounts Docker's
-    /// socket, the node needs a Docker daemon, unless the service accepts Disco's emulation of that
-    /// API, or no node with its labels has a daemon.
-    pub(crate) fn is_eligible(&self, node: &NodeRecord, spec: &ServiceSpec) -> bool {
-        has_labels(node, spec)
-            && self.trusts(node, spec)
-            && self.can_serve_docker_socket(node, spec)
-    }
-
-    /// Whether `node` is acceptable for a service that may mount Docker's socket. Such a service
-    /// needs a node with a real Docker daemon, unless it has opted for the emulation of Docker's
-    /// API that every node offers.
-    fn can_serve_docker_socket(&self, node: &NodeRecord, spec: &ServiceSpec) -> bool {
-        if node.docker.is_some()
-            || node.is_device()
-            || !spec.mounts_docker_socket()
-            || spec.chooses_docker_api()
-        {
-            return true;
-        }
-        // This node watches no Docker daemon. Accept it only if there is no better node, so that
-        // the service still runs, as it did in the releases that could not watch one.
-        let has_better_node =
-            self.nodes.values().any(|other| other.docker.is_some() && has_labels(other, spec));
-        !has_better_node
     }
 
     /// Returns a problem for each node that is not lost and cannot reach its Docker, and for each
@@ -295,5 +205,99 @@ impl State {
                 ContainerPresence::Running => return None,
             },
         })
+    }
+}
+
+/// Frozen: replaying the log can call these methods.
+impl State {
+    pub(in crate::logic::state) fn node_docker(
+        &mut self,
+        id: NodeId,
+        docker: Option<Box<DockerObservation>>,
+    ) -> CommandOutcome {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return CommandOutcome::refused("not_found", format!("no node {id}"));
+        };
+        node.docker = docker;
+        CommandOutcome::Done
+    }
+
+    /// Looks for the container `target` in what the nodes have reported about their Dockers. The
+    /// result is `AwaitingReport` while a node that could have the container has yet to report on
+    /// it.
+    fn search(&self, target: &DockerTarget) -> Search<'_> {
+        let mut matches = Vec::new();
+        let mut is_watched = false;
+        for node in self.nodes.values() {
+            if !may_have(node, target) {
+                continue;
+            }
+            let Some(docker) = node.docker.as_ref() else {
+                continue;
+            };
+            is_watched = true;
+            match docker.containers.get(&target.container) {
+                None if node.state != NodeState::Lost && docker.error.is_none() => {
+                    return Search::AwaitingReport;
+                }
+                Some(observed) if observed.presence != ContainerPresence::Absent => {
+                    matches.push((node, observed))
+                }
+                _ => {}
+            }
+        }
+        match matches[..] {
+            [] if is_watched => Search::Missing,
+            [] => Search::NoNodeWatchesDocker,
+            [(node, observed)] => Search::Found(node, observed),
+            _ => Search::Several(matches.iter().map(|(node, _)| node.name.clone()).collect()),
+        }
+    }
+
+    /// Returns the Docker container that the service refers to, with its node. Returns `None`
+    /// unless exactly one node is known to have it.
+    pub(crate) fn docker_container(
+        &self,
+        spec: &ServiceSpec,
+    ) -> Option<(&NodeRecord, &ContainerObservation)> {
+        if let Search::Found(node, observed) = self.search(spec.docker.as_ref()?) {
+            Some((node, observed))
+        } else {
+            None
+        }
+    }
+
+    /// Whether the service refers to a Docker container that some node has yet to report on.
+    pub(super) fn awaits_container_report(&self, service: &str) -> bool {
+        let target = self.services.get(service).and_then(|service| service.spec().docker.as_ref());
+        target.is_some_and(|target| matches!(self.search(target), Search::AwaitingReport))
+    }
+
+    /// The part of `may_run` that depends on the `spec` alone. The node must have the
+    /// service's labels, and be trusted with its secrets and data. If the service mounts Docker's
+    /// socket, the node needs a Docker daemon, unless the service accepts Disco's emulation of that
+    /// API, or no node with its labels has a daemon.
+    pub(crate) fn is_eligible(&self, node: &NodeRecord, spec: &ServiceSpec) -> bool {
+        has_labels(node, spec)
+            && self.trusts(node, spec)
+            && self.can_serve_docker_socket(node, spec)
+    }
+
+    /// Whether `node` is acceptable for a service that may mount Docker's socket. Such a service
+    /// needs a node with a real Docker daemon, unless it has opted for the emulation of Docker's
+    /// API that every node offers.
+    fn can_serve_docker_socket(&self, node: &NodeRecord, spec: &ServiceSpec) -> bool {
+        if node.docker.is_some()
+            || node.is_device()
+            || !spec.mounts_docker_socket()
+            || spec.chooses_docker_api()
+        {
+            return true;
+        }
+        // This node watches no Docker daemon. Accept it only if there is no better node, so that
+        // the service still runs, as it did in the releases that could not watch one.
+        let has_better_node =
+            self.nodes.values().any(|other| other.docker.is_some() && has_labels(other, spec));
+        !has_better_node
     }
 }

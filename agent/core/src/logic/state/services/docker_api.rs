@@ -38,6 +38,7 @@ fn with_values(description: String, value_of: &dyn Fn(&str) -> Option<SecretValu
     parsed.to_string()
 }
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Describes each container task for Disco's emulation of the Docker API, through which
     /// programs like Traefik discover containers. `decrypt` returns the value of a secret.

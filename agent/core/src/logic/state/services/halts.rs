@@ -42,6 +42,7 @@ pub(crate) fn stop_by_other_login<'a>(
     (Some(author.login.as_str()) != login && !named.contains(&service.name)).then_some(author)
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Applies `change`, such as a stop or a start, to the services `names`, and then advances the
     /// stops and starts that are due. Refuses, and changes nothing, if any name is not a declared
@@ -238,7 +239,10 @@ impl State {
             .find(|name| self.tasks_of(name).any(is_stopped_on_live_node))?;
         Some((dependency, format!("it waits for {dependency} to start")))
     }
+}
 
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Whether the service was stopped and none of its tasks has a process. No node listens on its
     /// ports, so another container engine can run it in the meantime.
     pub(crate) fn has_stopped(&self, name: &str) -> bool {

@@ -52,6 +52,7 @@ fn keeps_container_configuration(task: &TaskRecord, service: &ServiceRecord) -> 
     next_spec.container.is_some() && running_spec.runs_same_process_ignoring_links(next_spec)
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Finds the task whose container has files that belong in volumes of `next_spec`, and returns
     /// it with the mounts of those volumes. This happens when an update adds a volume at a path

@@ -39,6 +39,7 @@ fn insert_by_digest(by_digest: &mut BTreeMap<Digest, Image>, image: Image) {
     by_digest.insert(digest, image);
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     pub fn pushed_images(&self) -> impl Iterator<Item = (&str, &PushedImage)> {
         self.images.iter().flatten().map(|(name, image)| (name.as_str(), image))
@@ -147,6 +148,56 @@ impl State {
         users
     }
 
+    /// Returns the images that every manager must store, each digest once. These are the pushed
+    /// images, and those earlier pushes that services or rollbacks may still need. The files that
+    /// are uploaded with cluster.js are stored as images too, and are included while they may be
+    /// needed.
+    pub fn images_of_managers(&self) -> Vec<Image> {
+        // Images that no user has pushed come from registries, so the managers need not store them.
+        let is_pushed = |image: &Image| self.is_pushed(&full_name(&image.name));
+        let mut by_digest: BTreeMap<Digest, Image> = BTreeMap::new();
+        let mut add = |image: Image| insert_by_digest(&mut by_digest, image);
+
+        // Add the images that the stored versions of projects have pinned.
+        for (name, digest) in self.images_of_versions() {
+            let image = Image { name: name.clone(), digest: Some(*digest) };
+            if is_pushed(&image) {
+                add(image);
+            }
+        }
+        // Add the images of all stored service specs. `file_images` are the images that hold a
+        // container's uploaded files.
+        let specs = self.services.values().flat_map(|service| service.specs.values());
+        for container in specs.filter_map(|spec| spec.container.as_ref()) {
+            if is_pushed(&container.image) {
+                add(container.image.clone());
+            }
+            container.file_images().for_each(&mut add);
+        }
+        // Add the uploaded files of each stored project version, which a rollback needs.
+        let project_file_images = self.files_of_modules();
+        project_file_images.for_each(&mut add);
+        // Add the newest push of each name.
+        for (name, image) in self.pushed_images() {
+            add(Image { name: name.into(), digest: Some(image.digest) });
+        }
+        by_digest.into_values().collect()
+    }
+
+    /// Returns the images that hold files uploaded with cluster.js, for every stored version of the
+    /// modules. A rollback to earlier modules needs these images.
+    pub(in crate::logic::state) fn files_of_modules(&self) -> impl Iterator<Item = Image> {
+        let sets = self
+            .projects()
+            .filter_map(|project| Some((project, &self.script_of(project)?.versions)));
+        sets.flat_map(|(project, sets)| {
+            sets.iter().flat_map(|set| FileList::from_modules(&set.files).images(project))
+        })
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// The name and digest of each image that a project's services currently use.
     pub(crate) fn images_of_services(
         &self,
@@ -199,42 +250,6 @@ impl State {
         specs.flat_map(|spec| image_names(spec)).chain(of_projects).chain(builders).collect()
     }
 
-    /// Returns the images that every manager must store, each digest once. These are the pushed
-    /// images, and those earlier pushes that services or rollbacks may still need. The files that
-    /// are uploaded with cluster.js are stored as images too, and are included while they may be
-    /// needed.
-    pub fn images_of_managers(&self) -> Vec<Image> {
-        // Images that no user has pushed come from registries, so the managers need not store them.
-        let is_pushed = |image: &Image| self.is_pushed(&full_name(&image.name));
-        let mut by_digest: BTreeMap<Digest, Image> = BTreeMap::new();
-        let mut add = |image: Image| insert_by_digest(&mut by_digest, image);
-
-        // Add the images that the stored versions of projects have pinned.
-        for (name, digest) in self.images_of_versions() {
-            let image = Image { name: name.clone(), digest: Some(*digest) };
-            if is_pushed(&image) {
-                add(image);
-            }
-        }
-        // Add the images of all stored service specs. `file_images` are the images that hold a
-        // container's uploaded files.
-        let specs = self.services.values().flat_map(|service| service.specs.values());
-        for container in specs.filter_map(|spec| spec.container.as_ref()) {
-            if is_pushed(&container.image) {
-                add(container.image.clone());
-            }
-            container.file_images().for_each(&mut add);
-        }
-        // Add the uploaded files of each stored project version, which a rollback needs.
-        let project_file_images = self.files_of_modules();
-        project_file_images.for_each(&mut add);
-        // Add the newest push of each name.
-        for (name, image) in self.pushed_images() {
-            add(Image { name: name.into(), digest: Some(image.digest) });
-        }
-        by_digest.into_values().collect()
-    }
-
     /// Returns the pushed images to back up, by full name: first the earlier pushes that services
     /// still use, then the newest push of each name.
     pub fn images_to_back_up(&self) -> Vec<Image> {
@@ -257,17 +272,6 @@ impl State {
         let newest = newest.into_iter().map(|(name, digest)| (name.to_owned(), digest));
         let all = earlier.into_iter().chain(newest);
         all.map(|(name, digest)| Image { name, digest: Some(digest) }).collect()
-    }
-
-    /// Returns the images that hold files uploaded with cluster.js, for every stored version of the
-    /// modules. A rollback to earlier modules needs these images.
-    pub(in crate::logic::state) fn files_of_modules(&self) -> impl Iterator<Item = Image> {
-        let sets = self
-            .projects()
-            .filter_map(|project| Some((project, &self.script_of(project)?.versions)));
-        sets.flat_map(|(project, sets)| {
-            sets.iter().flat_map(|set| FileList::from_modules(&set.files).images(project))
-        })
     }
 
     /// Returns the online nodes other than `me` from which the image `digest` can be downloaded.

@@ -33,6 +33,7 @@ pub(in crate::logic::state) enum SecretMigration {
     Skip,
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Remembers the service's newest spec if its migration has not succeeded. Call it before that
     /// spec is replaced. A later rollback to that spec then knows that the data was not migrated

@@ -20,6 +20,7 @@ fn image_if_stateful(spec: &ServiceSpec) -> Option<&str> {
     if is_stateful { Some(&spec.container.as_ref()?.image.name) } else { None }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the other services of the project that have data and the same image name as the
     /// service `name`. They may form a quorum with it, like `etcd1` and `etcd2`. The result is

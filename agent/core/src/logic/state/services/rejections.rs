@@ -12,6 +12,7 @@ use disco_model::{
     services::{service::ServiceSpec, service_record::ServiceRecord},
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Rolls the service `name` back at the request of a script's hook, for example after a failed
     /// smoke test. Marks the rejected spec as failed, so that no later hook returns to it. If the

@@ -12,6 +12,7 @@ use disco_model::services::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     pub(in crate::logic::state) fn service_remove(&mut self, name: &str) -> CommandOutcome {
         if !self.services.contains_key(name) {
@@ -99,7 +100,10 @@ impl State {
     pub fn is_alive(&self, task: &TaskRecord) -> bool {
         task.is_alive(self.nodes.get(&task.node).map(|node| node.state))
     }
+}
 
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Whether the task of a removed service must keep running for now, because a task that depends
     /// on it and was removed with it is still alive.
     pub(in crate::logic::state) fn must_outlive_dependents(&self, task: &TaskRecord) -> bool {

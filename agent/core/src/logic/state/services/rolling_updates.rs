@@ -27,6 +27,7 @@ pub(super) enum Drain {
     Short,
 }
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns the ports that a new task must open before it counts as ready, or `None` if there
     /// are none. This keeps an update from sending requests to a task that does not listen yet.
@@ -209,58 +210,6 @@ impl State {
         (!routes.is_empty()).then_some(BaselineRequest { version: service.version, routes })
     }
 
-    /// Stores the first baseline that a task reports for the newest version of the service `name`.
-    /// It is kept with the service, because the old task may be gone before the new one starts.
-    pub(super) fn record_baseline(&mut self, name: &str, baseline: &Baseline) {
-        if let Some(service) = self.services.get_mut(name)
-            && baseline.version == service.version
-            && current_baseline(service).is_none()
-        {
-            service.baseline = Some(Box::new(baseline.clone()));
-        }
-    }
-
-    /// Returns how a task that must stop finishes its open connections, or `None` if it stops at
-    /// once.
-    ///
-    /// `is_auth` is true for a login service, which the ingress calls to authenticate visitors.
-    pub(super) fn drain(&self, task: &TaskRecord, is_auth: bool) -> Option<Drain> {
-        if task.should_run {
-            return None;
-        }
-        let service = self.services.get(&task.service)?;
-        let is_called_by_ingress = is_auth || service.spec().public.is_some();
-        let takes_connections = |other: &TaskRecord| self.takes_connections(other);
-        let has_replacement = if is_called_by_ingress {
-            self.tasks_of(&task.service).any(takes_connections)
-        } else {
-            self.tasks_with_same_callers(task).any(takes_connections)
-        };
-        if has_replacement {
-            let has_callers = is_called_by_ingress || self.has_direct_callers(service, task);
-            return has_callers.then_some(Drain::Long);
-        }
-        // No other task takes connections yet. Draining then helps only if new requests can wait
-        // meanwhile, and only the ingress can make them wait. The task must also have been running,
-        // and a replacement must be on its way.
-        (is_called_by_ingress && task.started && self.is_being_replaced(service))
-            .then_some(Drain::Short)
-    }
-
-    /// Returns the tasks of the service that can serve the callers of `task`. The calls on a device
-    /// stay there, so only that device's tasks can.
-    fn tasks_with_same_callers<'a>(
-        &'a self,
-        task: &'a TaskRecord,
-    ) -> impl Iterator<Item = &'a TaskRecord> {
-        let (on_device, anywhere) = if self.is_device(task.node) {
-            (Some(self.tasks.on(task.node).filter(|other| other.service == task.service)), None)
-        } else {
-            (None, Some(self.tasks_of(&task.service)))
-        };
-        on_device.into_iter().flatten().chain(anywhere.into_iter().flatten())
-    }
-
     /// Returns the value of `LinkTable::leaving_tasks` for `node`.
     pub(crate) fn leaving_tasks_for(&self, node: NodeId) -> Vec<TaskNumber> {
         let stopping = self.tasks.values().filter(|task| !task.should_run);
@@ -322,6 +271,66 @@ impl State {
             || self.specs_in_use().any(|(other, spec)| other.name != service.name && can_call(spec))
     }
 
+    /// Whether an update or a restart is replacing the tasks of a service with a public name.
+    pub(crate) fn replaces_public_tasks(&self) -> bool {
+        self.services.values().any(|it| it.spec().public.is_some() && self.is_being_replaced(it))
+    }
+}
+
+/// Frozen: replaying the log can call these methods.
+impl State {
+    /// Stores the first baseline that a task reports for the newest version of the service `name`.
+    /// It is kept with the service, because the old task may be gone before the new one starts.
+    pub(super) fn record_baseline(&mut self, name: &str, baseline: &Baseline) {
+        if let Some(service) = self.services.get_mut(name)
+            && baseline.version == service.version
+            && current_baseline(service).is_none()
+        {
+            service.baseline = Some(Box::new(baseline.clone()));
+        }
+    }
+
+    /// Returns how a task that must stop finishes its open connections, or `None` if it stops at
+    /// once.
+    ///
+    /// `is_auth` is true for a login service, which the ingress calls to authenticate visitors.
+    pub(super) fn drain(&self, task: &TaskRecord, is_auth: bool) -> Option<Drain> {
+        if task.should_run {
+            return None;
+        }
+        let service = self.services.get(&task.service)?;
+        let is_called_by_ingress = is_auth || service.spec().public.is_some();
+        let takes_connections = |other: &TaskRecord| self.takes_connections(other);
+        let has_replacement = if is_called_by_ingress {
+            self.tasks_of(&task.service).any(takes_connections)
+        } else {
+            self.tasks_with_same_callers(task).any(takes_connections)
+        };
+        if has_replacement {
+            let has_callers = is_called_by_ingress || self.has_direct_callers(service, task);
+            return has_callers.then_some(Drain::Long);
+        }
+        // No other task takes connections yet. Draining then helps only if new requests can wait
+        // meanwhile, and only the ingress can make them wait. The task must also have been running,
+        // and a replacement must be on its way.
+        (is_called_by_ingress && task.started && self.is_being_replaced(service))
+            .then_some(Drain::Short)
+    }
+
+    /// Returns the tasks of the service that can serve the callers of `task`. The calls on a device
+    /// stay there, so only that device's tasks can.
+    fn tasks_with_same_callers<'a>(
+        &'a self,
+        task: &'a TaskRecord,
+    ) -> impl Iterator<Item = &'a TaskRecord> {
+        let (on_device, anywhere) = if self.is_device(task.node) {
+            (Some(self.tasks.on(task.node).filter(|other| other.service == task.service)), None)
+        } else {
+            (None, Some(self.tasks_of(&task.service)))
+        };
+        on_device.into_iter().flatten().chain(anywhere.into_iter().flatten())
+    }
+
     /// Whether `task` may get connections that do not pass through the ingress: through a published
     /// port, a shared network, or a link from another service.
     fn has_direct_callers(&self, service: &ServiceRecord, task: &TaskRecord) -> bool {
@@ -336,11 +345,6 @@ impl State {
             other.link_targets().any(|target| self.network_owner_or_self(target) == service.name)
         };
         spec.networks.is_some() || self.specs_in_use().any(|(_, other)| links_here(other))
-    }
-
-    /// Whether an update or a restart is replacing the tasks of a service with a public name.
-    pub(crate) fn replaces_public_tasks(&self) -> bool {
-        self.services.values().any(|it| it.spec().public.is_some() && self.is_being_replaced(it))
     }
 
     /// Whether the service has had tasks, and new ones are on their way.

@@ -17,6 +17,7 @@ use disco_model::{
     services::service::{ServiceSpec, detached_name, one_off_name, service_of_one_off},
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Starts a one-off task from the deployed spec of the service `name`, for `disco run`. The
     /// task gets a temporary service, whose name is made unique by `index`, the command's position

@@ -22,6 +22,7 @@ use disco_model::{
     },
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Handles the scheduled run of the service `name` that is due at `due_ms`: starts it on
     /// `node`, or skips it if `node` is `None`. Then stores `next_ms` as the time of the next run.
@@ -92,23 +93,6 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Returns the time until which a node may retry the failed task of a scheduled run: the first
-    /// scheduled time after the task was placed. Returns `None` for other tasks.
-    ///
-    /// The task of an ended run is kept only for its log, and gets 0. Otherwise, a restarted daemon
-    /// would find it failed and run it again.
-    pub(super) fn retries_until_ms(&self, task: &TaskRecord) -> Option<u64> {
-        let service = self.services.get(&task.service)?;
-        let run = service.runs.as_ref()?.newest.iter().find(|run| run.task == task.number)?;
-        if run.ended.is_some() {
-            return Some(0);
-        }
-
-        // The stored time of the next run would not do, because it advances whenever a run is
-        // skipped.
-        service.spec().schedule.as_ref()?.next(task.placed_ms)
-    }
-
     /// If the task belongs to a scheduled run and has ended, records the result of that run.
     pub(super) fn run_ended(&mut self, service: &str, seen: &TaskReport) {
         match seen.state {
@@ -139,6 +123,26 @@ impl State {
         {
             runs.end(task, at_ms, failure);
         }
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns the time until which a node may retry the failed task of a scheduled run: the first
+    /// scheduled time after the task was placed. Returns `None` for other tasks.
+    ///
+    /// The task of an ended run is kept only for its log, and gets 0. Otherwise, a restarted daemon
+    /// would find it failed and run it again.
+    pub(super) fn retries_until_ms(&self, task: &TaskRecord) -> Option<u64> {
+        let service = self.services.get(&task.service)?;
+        let run = service.runs.as_ref()?.newest.iter().find(|run| run.task == task.number)?;
+        if run.ended.is_some() {
+            return Some(0);
+        }
+
+        // The stored time of the next run would not do, because it advances whenever a run is
+        // skipped.
+        service.spec().schedule.as_ref()?.next(task.placed_ms)
     }
 }
 

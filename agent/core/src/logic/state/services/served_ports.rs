@@ -11,6 +11,7 @@ use disco_model::services::{
     task::{TaskNumber, TaskRecord, TaskReport, TaskState},
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Records on which published ports the task `number` listens, after a new report. A later
     /// version of the service must listen on them too.

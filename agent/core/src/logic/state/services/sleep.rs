@@ -13,11 +13,37 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     pub(in crate::logic::state) fn may_sleep(&self, task: &TaskRecord) -> bool {
         self.spec_of(task).is_some_and(|spec| spec.sleep_ms.is_some())
     }
 
+    /// Adds the ports of a task's earlier processes to its new `report`, if the task may sleep
+    /// (stop while it is idle). A sleeping or waking task reports no ports, but callers must still
+    /// be sent to it, because their calls wake it.
+    pub(super) fn keep_ports_for_sleep(&self, report: &mut TaskReport) {
+        let Some(task) = self.tasks.get(&report.number) else { return };
+        if !task.started || !self.may_sleep(task) || report.state.ended() {
+            return;
+        }
+        let before = &task.last_report;
+        // `ports` has the host ports that the node has assigned to the task.
+        if report.ports.is_empty() {
+            report.ports = before.ports.clone();
+        }
+        // `listening` has the ports that the program has opened. A waking program may have
+        // reopened only some of them so far, so merge the lists.
+        if let Some(earlier_ports) = &before.listening {
+            let all_ports: BTreeSet<u16> =
+                earlier_ports.iter().chain(report.listening.iter().flatten()).copied().collect();
+            report.listening = Some(all_ports.into_iter().collect());
+        }
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Whether the task has a process, or gets one when it is called.
     pub(in crate::logic::state) fn runs_or_sleeps(&self, task: &TaskRecord) -> bool {
         task.last_report.pid != 0
@@ -113,27 +139,5 @@ impl State {
             );
         }
         visited.contains(other)
-    }
-
-    /// Adds the ports of a task's earlier processes to its new `report`, if the task may sleep
-    /// (stop while it is idle). A sleeping or waking task reports no ports, but callers must still
-    /// be sent to it, because their calls wake it.
-    pub(super) fn keep_ports_for_sleep(&self, report: &mut TaskReport) {
-        let Some(task) = self.tasks.get(&report.number) else { return };
-        if !task.started || !self.may_sleep(task) || report.state.ended() {
-            return;
-        }
-        let before = &task.last_report;
-        // `ports` has the host ports that the node has assigned to the task.
-        if report.ports.is_empty() {
-            report.ports = before.ports.clone();
-        }
-        // `listening` has the ports that the program has opened. A waking program may have
-        // reopened only some of them so far, so merge the lists.
-        if let Some(earlier_ports) = &before.listening {
-            let all_ports: BTreeSet<u16> =
-                earlier_ports.iter().chain(report.listening.iter().flatten()).copied().collect();
-            report.listening = Some(all_ports.into_iter().collect());
-        }
     }
 }

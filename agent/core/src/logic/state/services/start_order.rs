@@ -18,6 +18,7 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Whether no task of the service's newest version may start yet: it waits for another service,
     /// a backup of its data, or its migration.
@@ -35,39 +36,6 @@ impl State {
         let is_stopped =
             |name: &str| self.services.get(name).is_some_and(|it| it.stopped_by.is_some());
         service_of_one_off(&service.name).is_none() && awaited.is_some_and(is_stopped)
-    }
-
-    /// Returns the services whose update is waiting, and whose images `node` should download in the
-    /// meantime.
-    pub(crate) fn upcoming_services(&self, node: NodeId) -> impl Iterator<Item = &ServiceRecord> {
-        self.services.values().filter(move |service| {
-            service.is_updating()
-                && self.is_update_waiting(service)
-                && !self.is_excluded(service, node)
-                && self.is_expected_on(service, node)
-        })
-    }
-
-    /// Whether the service's next task is all but certain to run on `node`: its volume or a current
-    /// task is there, or it needs all eligible nodes. A mere guess would give its image and its
-    /// registry's login to a node that never runs it. Volunteers' nodes are not trusted with them
-    /// in advance.
-    fn is_expected_on(&self, service: &ServiceRecord, node: NodeId) -> bool {
-        let spec = service.spec();
-        let desired = self.desired_replicas(service) as usize;
-        let eligible = || {
-            self.nodes
-                .values()
-                .filter(|it| self.takes_tasks(it) && self.may_run(it, &service.name, spec))
-        };
-        if desired == 0 || !eligible().any(|it| it.id == node && !it.is_volunteer()) {
-            return false;
-        }
-        if let Some(volume) = spec.stateful_mounts().find_map(|name| self.volume(name)) {
-            return volume.node == node;
-        }
-        self.tasks_of(&service.name).any(|task| task.should_run && task.node == node)
-            || eligible().count() <= desired
     }
 
     /// Returns another service of the project with the same image, whose migration must succeed
@@ -319,6 +287,42 @@ impl State {
             }
         }
         Ok(())
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns the services whose update is waiting, and whose images `node` should download in the
+    /// meantime.
+    pub(crate) fn upcoming_services(&self, node: NodeId) -> impl Iterator<Item = &ServiceRecord> {
+        self.services.values().filter(move |service| {
+            service.is_updating()
+                && self.is_update_waiting(service)
+                && !self.is_excluded(service, node)
+                && self.is_expected_on(service, node)
+        })
+    }
+
+    /// Whether the service's next task is all but certain to run on `node`: its volume or a current
+    /// task is there, or it needs all eligible nodes. A mere guess would give its image and its
+    /// registry's login to a node that never runs it. Volunteers' nodes are not trusted with them
+    /// in advance.
+    fn is_expected_on(&self, service: &ServiceRecord, node: NodeId) -> bool {
+        let spec = service.spec();
+        let desired = self.desired_replicas(service) as usize;
+        let eligible = || {
+            self.nodes
+                .values()
+                .filter(|it| self.takes_tasks(it) && self.may_run(it, &service.name, spec))
+        };
+        if desired == 0 || !eligible().any(|it| it.id == node && !it.is_volunteer()) {
+            return false;
+        }
+        if let Some(volume) = spec.stateful_mounts().find_map(|name| self.volume(name)) {
+            return volume.node == node;
+        }
+        self.tasks_of(&service.name).any(|task| task.should_run && task.node == node)
+            || eligible().count() <= desired
     }
 }
 

@@ -34,6 +34,7 @@ use disco_model::{
 };
 use std::collections::BTreeSet;
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Whether the service was deployed with a release that had the option to let other programs
     /// write to its folders. A service from an older release may share a folder on purpose without
@@ -166,6 +167,40 @@ impl State {
         }
     }
 
+    /// Whether the old and the new task of a global service must not run together, because both
+    /// would write to a folder of their node. That holds only once the upgrade to feature level 14
+    /// is finished, because until then the node does not fetch the new image in advance.
+    pub(crate) fn has_exclusive_folders(&self, spec: &ServiceSpec) -> bool {
+        self.allows(levels::DEVICES) && spec.exclusive_folders().next().is_some()
+    }
+
+    /// `next_image` of each task on this node.
+    pub fn next_images_of(&self, node: NodeId) -> Vec<NextImage> {
+        self.tasks.on(node).filter_map(|task| self.next_image(task)).collect()
+    }
+
+    /// Returns those of a node's task reports that differ from what the state has recorded, trimmed
+    /// to what the state stores. Only these need to enter the Raft log.
+    pub fn changed_task_reports(&self, node: NodeId, reports: &[TaskReport]) -> Vec<TaskReport> {
+        let mut changed = Vec::new();
+        for report in reports {
+            let mut report = self.trim_task_report(report.clone());
+            let Some(task) = self.tasks.get(&report.number) else { continue };
+            if task.node != node || task.last_report == report {
+                continue;
+            }
+            // Older releases cannot read the field that says how a task is attached to the network.
+            if !self.all_members_support(levels::NETWORK) {
+                report.attachment = None;
+            }
+            changed.push(report);
+        }
+        changed
+    }
+}
+
+/// Frozen: replaying the log can call these methods.
+impl State {
     /// Returns what the node of `task` must prepare before an update may stop that task, or `None`
     /// if the update need not wait.
     ///
@@ -222,13 +257,6 @@ impl State {
         })
     }
 
-    /// Whether the old and the new task of a global service must not run together, because both
-    /// would write to a folder of their node. That holds only once the upgrade to feature level 14
-    /// is finished, because until then the node does not fetch the new image in advance.
-    pub(crate) fn has_exclusive_folders(&self, spec: &ServiceSpec) -> bool {
-        self.allows(levels::DEVICES) && spec.exclusive_folders().next().is_some()
-    }
-
     /// Whether an update of `service` may have to stop its old task on `node` before it starts the
     /// new task. If so, the new task usually runs on the same node, and it pays to download its
     /// image there in advance.
@@ -275,11 +303,6 @@ impl State {
                 .is_some_and(|next| task.last_report.prefetched_version != Some(next.version))
     }
 
-    /// `next_image` of each task on this node.
-    pub fn next_images_of(&self, node: NodeId) -> Vec<NextImage> {
-        self.tasks.on(node).filter_map(|task| self.next_image(task)).collect()
-    }
-
     /// Whether tasks must stop or pause because too few nodes are alive; `None` if they may run
     /// normally.
     pub(crate) fn hold_for_too_few_nodes(&self) -> Option<TaskHold> {
@@ -288,25 +311,6 @@ impl State {
             BelowMin::Pause if self.has_too_few_nodes => Some(TaskHold::Pause),
             _ => None,
         }
-    }
-
-    /// Returns those of a node's task reports that differ from what the state has recorded, trimmed
-    /// to what the state stores. Only these need to enter the Raft log.
-    pub fn changed_task_reports(&self, node: NodeId, reports: &[TaskReport]) -> Vec<TaskReport> {
-        let mut changed = Vec::new();
-        for report in reports {
-            let mut report = self.trim_task_report(report.clone());
-            let Some(task) = self.tasks.get(&report.number) else { continue };
-            if task.node != node || task.last_report == report {
-                continue;
-            }
-            // Older releases cannot read the field that says how a task is attached to the network.
-            if !self.all_members_support(levels::NETWORK) {
-                report.attachment = None;
-            }
-            changed.push(report);
-        }
-        changed
     }
 
     /// Whether the commands and fields that were introduced at the feature level `level` can enter

@@ -19,13 +19,17 @@ pub struct ServiceUsers {
     last: u32,
 }
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// The number of the user that tasks of this service run as; `None` until feature level 7 is
     /// allowed.
     pub fn user_of(&self, service: &str) -> Option<u32> {
         self.users.as_ref()?.numbers.get(service_of_one_off(service).unwrap_or(service)).copied()
     }
+}
 
+/// Frozen: replaying the log can call these methods.
+impl State {
     /// Assigns a Unix user id to each declared service that has none. One-off tasks use the id of
     /// their service.
     pub(in crate::logic::state) fn assign_user_ids(&mut self) {

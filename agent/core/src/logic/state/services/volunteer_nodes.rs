@@ -3,6 +3,7 @@
 use crate::logic::{levels, state::State};
 use disco_model::{cluster::node::NodeRecord, services::service::ServiceSpec};
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Whether the node may get the secrets and data of a service. The owner of a volunteer's node
     /// can read everything on it, so such a node is trusted only if the service has nothing to

@@ -37,6 +37,7 @@ use disco_model::{
 };
 use std::collections::BTreeSet;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// The backup options of the volume's project.
     pub(crate) fn project_backup_options(&self, volume: &str) -> Option<&BackupOptions> {
@@ -209,6 +210,24 @@ impl State {
         awaited.len()
     }
 
+    /// Records the node's time zone `rule`, which determines when its nightly backups run. An empty
+    /// rule means UTC.
+    pub(super) fn zone_set(&mut self, node: NodeId, rule: String) -> CommandOutcome {
+        if !self.nodes.contains_key(&node) || !is_rule(&rule) {
+            return CommandOutcome::refused(
+                "invalid",
+                format!("node {node} cannot have this time zone"),
+            );
+        }
+        let zones = &mut self.volumes.get_or_insert_default().zones;
+        zones.insert(node, rule);
+        zones.retain(|_, rule| !rule.is_empty());
+        CommandOutcome::Done
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     fn zone_rule(&self, node: NodeId) -> Option<&str> {
         self.volumes.as_ref()?.zones.get(&node).map(String::as_str)
     }
@@ -226,21 +245,6 @@ impl State {
             return None;
         }
         Some(Command::Volume(VolumeChange::Zone { node, rule: rule.to_owned() }))
-    }
-
-    /// Records the node's time zone `rule`, which determines when its nightly backups run. An empty
-    /// rule means UTC.
-    pub(super) fn zone_set(&mut self, node: NodeId, rule: String) -> CommandOutcome {
-        if !self.nodes.contains_key(&node) || !is_rule(&rule) {
-            return CommandOutcome::refused(
-                "invalid",
-                format!("node {node} cannot have this time zone"),
-            );
-        }
-        let zones = &mut self.volumes.get_or_insert_default().zones;
-        zones.insert(node, rule);
-        zones.retain(|_, rule| !rule.is_empty());
-        CommandOutcome::Done
     }
 }
 

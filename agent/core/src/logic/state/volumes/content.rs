@@ -48,6 +48,7 @@ struct FolderUse {
     is_awaited: bool,
 }
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns the numbers of the spec's volumes that have content. A node must treat a missing
     /// folder of such a volume as an error, instead of starting the task with an empty one.
@@ -83,6 +84,23 @@ impl State {
         spec.stateful_mounts().filter_map(had_data).collect()
     }
 
+    /// Returns the value of `TaskOrder::folders` for a task of `spec`.
+    pub(in crate::logic::state) fn folder_orders(
+        &self,
+        spec: &ServiceSpec,
+    ) -> Option<BTreeMap<String, FolderOrder>> {
+        let has_data = spec.stateful_mounts().chain(spec.data_folders()).next().is_some();
+        if !has_data || !self.allows(levels::MISSING_DATA) {
+            return None;
+        }
+        let all = self.folder_uses().into_iter().flat_map(|uses| &uses.by_path);
+        let overlapping = all.filter(|(path, _)| overlaps_folder(spec, path));
+        Some(overlapping.map(|(path, folder)| (path.clone(), folder.order)).collect())
+    }
+}
+
+/// Frozen: replaying the log can call these methods.
+impl State {
     /// Carries out `disco volume accept`: the user takes the volume or the folder `name` as it is.
     ///
     /// Each step returns `None` if it has nothing to accept. The first step that has something
@@ -117,20 +135,6 @@ impl State {
             }
         }
         outcome
-    }
-
-    /// Returns the value of `TaskOrder::folders` for a task of `spec`.
-    pub(in crate::logic::state) fn folder_orders(
-        &self,
-        spec: &ServiceSpec,
-    ) -> Option<BTreeMap<String, FolderOrder>> {
-        let has_data = spec.stateful_mounts().chain(spec.data_folders()).next().is_some();
-        if !has_data || !self.allows(levels::MISSING_DATA) {
-            return None;
-        }
-        let all = self.folder_uses().into_iter().flat_map(|uses| &uses.by_path);
-        let overlapping = all.filter(|(path, _)| overlaps_folder(spec, path));
-        Some(overlapping.map(|(path, folder)| (path.clone(), folder.order)).collect())
     }
 
     fn folder_uses(&self) -> Option<&FolderUses> {

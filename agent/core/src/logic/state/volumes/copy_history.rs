@@ -25,6 +25,7 @@ use disco_model::{
 };
 use std::collections::BTreeSet;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns how long this volume's backups are kept (the option `keep`).
     pub(crate) fn backup_retention_ms(&self, volume: &str) -> u64 {

@@ -18,6 +18,7 @@ pub(crate) struct BackupMove<'a> {
     pub successor: u64,
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// The repositories that move.
     pub(crate) fn moving_backups(&self) -> impl Iterator<Item = BackupMove<'_>> {

@@ -26,6 +26,7 @@ use disco_model::{
     },
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Begins to restore the volume `name` from `repository` into a new volume on `node`. Uses the
     /// backup that was made at `at_ms`, or by default the newest.

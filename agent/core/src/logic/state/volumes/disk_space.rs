@@ -20,6 +20,7 @@ use disco_model::{
 };
 use std::collections::BTreeSet;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Carries out one `step` of freeing disk space on the node `id`, and adds an event. A step
     /// deletes old backups or an old project version, or only records what the node has already

@@ -42,6 +42,7 @@ fn disk_gib_in(declaration: &Declaration, volume: &str) -> Option<u32> {
     declaration.backups.as_ref()?.disks.get(volume).copied()
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// The disk of the volume with this number; `None`: the volume is in its node's own storage.
     pub fn disk(&self, number: u64) -> Option<&DiskRecord> {
@@ -92,26 +93,6 @@ impl State {
     /// declares no disk.
     pub fn declared_disk(&self, name: &str) -> Option<u32> {
         self.project_backup_options(name)?.disks.get(name).copied()
-    }
-
-    /// The size in GiB of the largest disk that a volume has or a project declares; 0: there is
-    /// none.
-    pub fn largest_disk(&self) -> u32 {
-        let declared = self.projects().filter_map(|project| {
-            self.script_of(project)?.backups.as_ref()?.disks.values().copied().max()
-        });
-        declared.chain(self.disk_volumes().map(|one| one.disk.gib)).max().unwrap_or(0)
-    }
-
-    /// Whether any project declares a disk, or any volume has one.
-    pub(crate) fn needs_disks(&self) -> bool {
-        let declares = |project| {
-            self.script_of(project)
-                .and_then(|script| script.backups.as_ref())
-                .is_some_and(|all| !all.disks.is_empty())
-        };
-        self.volumes.as_ref().is_some_and(|volumes| !volumes.disks.is_empty())
-            || self.projects().any(declares)
     }
 
     /// The provider's zone of the node's machine. The state has it only if the cluster needs disks.
@@ -487,6 +468,29 @@ impl State {
             shell::word(&short),
             shell::word(&short)
         ))
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// The size in GiB of the largest disk that a volume has or a project declares; 0: there is
+    /// none.
+    pub fn largest_disk(&self) -> u32 {
+        let declared = self.projects().filter_map(|project| {
+            self.script_of(project)?.backups.as_ref()?.disks.values().copied().max()
+        });
+        declared.chain(self.disk_volumes().map(|one| one.disk.gib)).max().unwrap_or(0)
+    }
+
+    /// Whether any project declares a disk, or any volume has one.
+    pub(crate) fn needs_disks(&self) -> bool {
+        let declares = |project| {
+            self.script_of(project)
+                .and_then(|script| script.backups.as_ref())
+                .is_some_and(|all| !all.disks.is_empty())
+        };
+        self.volumes.as_ref().is_some_and(|volumes| !volumes.disks.is_empty())
+            || self.projects().any(declares)
     }
 
     /// Takes each cloud disk from its node, after the cluster was recovered from the loss of most

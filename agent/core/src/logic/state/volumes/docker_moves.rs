@@ -56,6 +56,7 @@ struct CopiedVolume {
     name: String,
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the records of the Compose stacks that were moved from Docker, each with its
     /// project. `disco` stores them as JSON in the project's keys. Unreadable records are skipped.
@@ -71,15 +72,34 @@ impl State {
         })
     }
 
+    fn is_halted(&self, service: &str) -> bool {
+        self.services.get(service).is_none_or(|service| service.is_stopped())
+    }
+
+    /// Returns the volumes whose current data is in Docker. A new backup of such a volume would
+    /// look recent, but hold outdated data.
+    pub(crate) fn volumes_outdated_by_docker(&self) -> BTreeSet<String> {
+        let mut frozen = BTreeSet::new();
+        for (project, moved) in self.docker_moves() {
+            if self.allows(levels::MOVE_PHASES) && !moved.phase.is_at_disco() {
+                frozen.extend(moved.volumes.iter().map(|copied| project.full_name(&copied.name)));
+            }
+        }
+        // A volume that a running Disco service uses still needs its backups.
+        frozen.retain(|name| {
+            self.volume(name).is_some() && self.users_of_volume(name).all(|it| self.is_halted(it))
+        });
+        frozen
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// The services that the stack has now. They may have been renamed since its move.
     fn services_of_move(&self, project: &ProjectName, moved: &DockerMove) -> Vec<&str> {
         let prefix = project.full_name(&format!("{}-", moved.stack));
         let names = self.services.keys().map(String::as_str);
         names.filter(|name| name.starts_with(&prefix)).collect()
-    }
-
-    fn is_halted(&self, service: &str) -> bool {
-        self.services.get(service).is_none_or(|service| service.is_stopped())
     }
 
     /// Returns a problem for each Compose stack whose move from Docker to this cluster (Disco), or
@@ -145,22 +165,6 @@ impl State {
             });
         }
         stacks
-    }
-
-    /// Returns the volumes whose current data is in Docker. A new backup of such a volume would
-    /// look recent, but hold outdated data.
-    pub(crate) fn volumes_outdated_by_docker(&self) -> BTreeSet<String> {
-        let mut frozen = BTreeSet::new();
-        for (project, moved) in self.docker_moves() {
-            if self.allows(levels::MOVE_PHASES) && !moved.phase.is_at_disco() {
-                frozen.extend(moved.volumes.iter().map(|copied| project.full_name(&copied.name)));
-            }
-        }
-        // A volume that a running Disco service uses still needs its backups.
-        frozen.retain(|name| {
-            self.volume(name).is_some() && self.users_of_volume(name).all(|it| self.is_halted(it))
-        });
-        frozen
     }
 
     /// Returns the read-only bind mounts of stacks that were moved from Docker, if no backup covers

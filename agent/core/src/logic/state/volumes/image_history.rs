@@ -23,6 +23,7 @@ use disco_model::{
 /// consecutive failed update.
 const WRITERS_MAX: usize = 32;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Records a task's image in the history of its writable volumes, when the task `number` first
     /// runs. That history prevents a rollback to old code on data that new code may have changed.
@@ -185,29 +186,6 @@ impl State {
         newest.is_some_and(|writer| Some(writer.image) == spec.image_fingerprint())
     }
 
-    /// Returns the newest backup from before an image newer than that of `old` first ran on the
-    /// volume.
-    pub(in crate::logic::state) fn backup_before_change(
-        &self,
-        name: &str,
-        old: &ServiceSpec,
-        volume: &str,
-    ) -> Option<BackupRef> {
-        let mut changed_ms =
-            self.first_newer_writer(name, old, volume).map_or(u64::MAX, |writer| writer.since_ms);
-        // A late last pass has gone on while the new image was starting, so its time proves nothing.
-        if let Some(update) = self.services.get(name)?.backups_before_update().of_volume(volume)
-            && update.last_pass == Some(LastPass::Late)
-            && let Some(first_backup) = update.before_update
-        {
-            changed_ms = changed_ms.min(first_backup.at_ms);
-        }
-        let backups = self
-            .repositories_of(self.volume(volume)?.number)
-            .flat_map(|(_, repository)| repository.listed());
-        backups.filter(|backup| backup.at_ms <= changed_ms).max_by_key(|backup| backup.at_ms)
-    }
-
     /// Returns the first of the `volume`'s writers whose image is newer than the one in `old_spec`,
     /// an earlier spec of the service `name`. That writer may have migrated the data, which makes
     /// it unsafe to go back to `old_spec`.
@@ -231,6 +209,32 @@ impl State {
         later.find(|writer| {
             writer.image != old_image && (writer.service == name || may_be_same_program(writer))
         })
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns the newest backup from before an image newer than that of `old` first ran on the
+    /// volume.
+    pub(in crate::logic::state) fn backup_before_change(
+        &self,
+        name: &str,
+        old: &ServiceSpec,
+        volume: &str,
+    ) -> Option<BackupRef> {
+        let mut changed_ms =
+            self.first_newer_writer(name, old, volume).map_or(u64::MAX, |writer| writer.since_ms);
+        // A late last pass has gone on while the new image was starting, so its time proves nothing.
+        if let Some(update) = self.services.get(name)?.backups_before_update().of_volume(volume)
+            && update.last_pass == Some(LastPass::Late)
+            && let Some(first_backup) = update.before_update
+        {
+            changed_ms = changed_ms.min(first_backup.at_ms);
+        }
+        let backups = self
+            .repositories_of(self.volume(volume)?.number)
+            .flat_map(|(_, repository)| repository.listed());
+        backups.filter(|backup| backup.at_ms <= changed_ms).max_by_key(|backup| backup.at_ms)
     }
 }
 

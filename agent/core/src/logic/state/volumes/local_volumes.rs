@@ -23,6 +23,7 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the paths beside the project's cluster.js, like `./data`, whose files are stored in
     /// an existing volume. Each comes with whether it is a single file.
@@ -41,151 +42,6 @@ impl State {
     pub(crate) fn has_volume_for_path(&self, project: &ProjectName, path: &str) -> bool {
         let name = project.full_name(&volume_name(path));
         self.volume(&name).is_some() || self.volumes_for(&per_node::pattern(&name)).next().is_some()
-    }
-
-    /// Completes a declaration with what only the cluster knows. Names in the declaration must
-    /// already have their project's prefix. `is_dry_run` says that it is only being previewed.
-    pub fn complete_declaration(
-        &self,
-        project: &ProjectName,
-        declaration: &mut Declaration,
-        is_dry_run: bool,
-    ) {
-        // A project that asks for backups in S3 gets the bucket that the cluster already has.
-        self.share_own_bucket(project, declaration);
-        // If the files of a mount are unchanged, keep its deployed archive, so that the service
-        // does not restart.
-        for (name, spec) in &mut declaration.services {
-            let deployed_spec = self.services.get(name).map(|service| service.spec());
-            for files in local_files_mut(spec) {
-                self.reuse_deployed_content(project, files, deployed_spec);
-            }
-        }
-        // Note which services mount the same host folder, so that they are placed on one node.
-        self.record_shared_folders(project, declaration, is_dry_run);
-    }
-
-    /// Records in `declaration` which services mount the same host folders, so that they are placed
-    /// on one node.
-    fn record_shared_folders(
-        &self,
-        project: &ProjectName,
-        declaration: &mut Declaration,
-        is_dry_run: bool,
-    ) {
-        // This feature comes together with implicit volumes for paths like `./data`. A project gets
-        // both only when a user deploys or previews it, because a mere upgrade must change no
-        // service.
-        if !self.uses_implicit_volumes(project, is_dry_run) {
-            return;
-        }
-        // Without a change by a user, cluster.js has merely run again, as after an election.
-        // Existing services then keep the folders that are recorded for them.
-        let has_unapplied_version =
-            self.script_of(project).is_some_and(|script| script.applied != script.version);
-        let is_user_change = is_dry_run || has_unapplied_version;
-        self.share_folders(declaration, is_user_change);
-    }
-
-    /// Avoids a needless restart of a service. The mount `files` is a local folder that is uploaded
-    /// as an archive (`packed`), and a new archive restarts the service. So this puts the archive
-    /// from `deployed_spec` back into `files`, unless the user has changed the folder.
-    fn reuse_deployed_content(
-        &self,
-        project: &ProjectName,
-        files: &mut LocalFiles,
-        deployed_spec: Option<&ServiceSpec>,
-    ) {
-        let deployed = deployed_spec.and_then(|spec| same_mount_in(spec, files));
-        let has_volume =
-            files.volume.as_ref().is_some_and(|it| self.volumes_for(it).next().is_some());
-
-        // A consent restarts the service, so a file without a volume takes one only while an edit
-        // is held back. Otherwise it keeps the consent that its content was deployed with.
-        if files.overwrite.is_none() || !self.has_unapplied_upload(project, files.declared_path()) {
-            let same_content = deployed.filter(|it| it.fingerprint == files.fingerprint);
-            files.overwrite = same_content.and_then(|it| it.overwrite);
-        }
-
-        // An earlier release filled a volume only once, when creating it. So ignore new uploads for
-        // the mounts of that release.
-        let is_legacy_mount = files.location_in_volume.is_none();
-        if has_volume && is_legacy_mount {
-            files.packed = deployed.and_then(|deployed| deployed.packed);
-            return;
-        }
-        // If the mount is not deployed yet, no earlier archive is known, and none can be reused.
-        let Some(deployed) = deployed else {
-            set_first_archive(files, None);
-            return;
-        };
-
-        // The fingerprint ignores modification times, which change the archive at each checkout.
-        let has_same_content =
-            files.fingerprint.is_some() && files.fingerprint == deployed.fingerprint;
-        // A folder that is missing on the user's computer is no change either: its files stay in
-        // the volume. But a node may have refused the last archive, because it would overwrite the
-        // service's files. Deploying without the folder is then the way to drop that archive.
-        let is_only_in_volume = has_volume && files.packed.is_none();
-        if has_same_content || (is_only_in_volume && !self.can_cancel_upload(project, files)) {
-            reuse_archive(files, deployed);
-        }
-        // If an earlier release has filled the volume, remember from which archive. The node
-        // compares the volume with it, to find the files that the service has changed.
-        set_first_archive(files, Some(deployed));
-    }
-
-    /// Whether applying without the folder of the mount `files` cancels its last upload. That is so
-    /// while a node holds back changes of that upload, which would overwrite the service's files.
-    fn can_cancel_upload(&self, project: &ProjectName, files: &LocalFiles) -> bool {
-        self.allows(levels::WITHDRAWN_UPLOADS)
-            && self.has_unapplied_upload(project, files.declared_path())
-    }
-
-    /// Whether a node reports that it has not applied all changes of this mounted path.
-    fn has_unapplied_upload(&self, project: &ProjectName, path: &str) -> bool {
-        let services = self.services.values().filter(|service| project.owns(&service.name));
-        services
-            .flat_map(|service| service.withheld_files.iter().flatten())
-            .any(|it| it.path == path)
-    }
-
-    /// Sets `is_from_restart` on the uploaded files in `declaration` that come from `disco
-    /// restart`. A restart asks the user no questions, so the node applies such content cautiously,
-    /// and deletes nothing. `set` is the uploaded version of the project. Call this after
-    /// [`State::complete_declaration`].
-    ///
-    /// A later apply of the same content clears the flag. That replaces the task, and the node
-    /// applies the remaining changes or reports a conflict.
-    pub(in crate::logic::state) fn mark_restart_uploads(
-        &self,
-        project: &ProjectName,
-        set: &ModuleSet,
-        declaration: &mut Declaration,
-    ) {
-        if !self.allows(levels::SAFE_RESTARTS) {
-            return;
-        }
-
-        // A dry run has the version 0, and the stored record of the script says nothing about it.
-        let script = if set.version == 0 { None } else { self.script_of(project) };
-        let origin = VersionOrigin {
-            is_restart: set.scope().keeps_containers
-                && set.feature_level >= Some(levels::SAFE_RESTARTS),
-            is_already_applied: script.is_some_and(|script| script.applied == set.version),
-            is_rollback: script.is_some_and(|script| script.is_rollback.is_some()),
-            is_after_failure: script.is_some_and(|script| script.failed.is_some()),
-        };
-
-        for (name, spec) in &mut declaration.services {
-            let service = self.services.get(name);
-            for files in local_files_mut(spec) {
-                let is_from_restart = counts_as_restart_upload(files, service, &origin);
-                if let Some(part) = &mut files.location_in_volume {
-                    part.is_from_restart = is_from_restart.then_some(true);
-                }
-            }
-        }
     }
 
     /// Removes the mark of `disco restart` from the uploaded files that the node has applied
@@ -212,15 +68,6 @@ impl State {
                 part.is_from_restart = None;
             }
         }
-    }
-
-    /// Whether the project follows the rules that came with feature level 8: volumes for an image's
-    /// `VOLUME`s and for writable uploaded files, and common nodes for services that share folders.
-    /// A version from an earlier release keeps the old rules, so that an upgrade changes no
-    /// service.
-    pub(crate) fn uses_implicit_volumes(&self, project: &ProjectName, is_plan: bool) -> bool {
-        (is_plan && self.allows(levels::LOCAL_VOLUMES))
-            || self.script_of(project).is_some_and(|script| script.local_volumes.is_some())
     }
 
     /// Returns the project's paths, like `./data`, for which Disco may have created a volume, each
@@ -469,18 +316,6 @@ impl State {
         users
     }
 
-    /// The tasks that still use a volume that is to be merged, for each such volume. They must all
-    /// end before a successor can start.
-    pub(crate) fn tasks_before_merges(&self) -> impl Iterator<Item = Vec<&TaskRecord>> {
-        let merges = self.volumes.iter().flat_map(|volumes| volumes.merges.iter().flatten());
-        let users = move |from| {
-            self.tasks.values().filter(move |task| {
-                task.should_run && self.spec_of(task).is_some_and(|spec| uses(spec, from))
-            })
-        };
-        merges.map(move |merge| users(&merge.from).collect())
-    }
-
     /// Records in the service `name` which uploaded changes its node has not applied, because they
     /// would overwrite what the service has written. `report` is the node's report on a task of
     /// this `version` of the service.
@@ -543,15 +378,6 @@ impl State {
             .collect()
     }
 
-    /// Returns the volumes whose files this task must copy into its own volumes, leaving out those
-    /// that never had content. The node can then treat a missing folder as an error.
-    pub(in crate::logic::state) fn filled_merges_of(&self, task: &TaskRecord) -> Vec<VolumeMerge> {
-        self.merges_of(task)
-            .into_iter()
-            .filter(|merge| self.volume(&merge.from).is_some_and(|from| from.is_filled.is_some()))
-            .collect()
-    }
-
     /// Moves the volumes that the task `number` has merged into its own volumes to the trash. Call
     /// it once the task has run, because a node copies the files before it starts the program.
     pub(in crate::logic::state) fn finish_merges(&mut self, number: TaskNumber) {
@@ -571,6 +397,184 @@ impl State {
                 volumes.merges.take_if(|merges| merges.is_empty());
             }
         }
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Completes a declaration with what only the cluster knows. Names in the declaration must
+    /// already have their project's prefix. `is_dry_run` says that it is only being previewed.
+    pub fn complete_declaration(
+        &self,
+        project: &ProjectName,
+        declaration: &mut Declaration,
+        is_dry_run: bool,
+    ) {
+        // A project that asks for backups in S3 gets the bucket that the cluster already has.
+        self.share_own_bucket(project, declaration);
+        // If the files of a mount are unchanged, keep its deployed archive, so that the service
+        // does not restart.
+        for (name, spec) in &mut declaration.services {
+            let deployed_spec = self.services.get(name).map(|service| service.spec());
+            for files in local_files_mut(spec) {
+                self.reuse_deployed_content(project, files, deployed_spec);
+            }
+        }
+        // Note which services mount the same host folder, so that they are placed on one node.
+        self.record_shared_folders(project, declaration, is_dry_run);
+    }
+
+    /// Records in `declaration` which services mount the same host folders, so that they are placed
+    /// on one node.
+    fn record_shared_folders(
+        &self,
+        project: &ProjectName,
+        declaration: &mut Declaration,
+        is_dry_run: bool,
+    ) {
+        // This feature comes together with implicit volumes for paths like `./data`. A project gets
+        // both only when a user deploys or previews it, because a mere upgrade must change no
+        // service.
+        if !self.uses_implicit_volumes(project, is_dry_run) {
+            return;
+        }
+        // Without a change by a user, cluster.js has merely run again, as after an election.
+        // Existing services then keep the folders that are recorded for them.
+        let has_unapplied_version =
+            self.script_of(project).is_some_and(|script| script.applied != script.version);
+        let is_user_change = is_dry_run || has_unapplied_version;
+        self.share_folders(declaration, is_user_change);
+    }
+
+    /// Avoids a needless restart of a service. The mount `files` is a local folder that is uploaded
+    /// as an archive (`packed`), and a new archive restarts the service. So this puts the archive
+    /// from `deployed_spec` back into `files`, unless the user has changed the folder.
+    fn reuse_deployed_content(
+        &self,
+        project: &ProjectName,
+        files: &mut LocalFiles,
+        deployed_spec: Option<&ServiceSpec>,
+    ) {
+        let deployed = deployed_spec.and_then(|spec| same_mount_in(spec, files));
+        let has_volume =
+            files.volume.as_ref().is_some_and(|it| self.volumes_for(it).next().is_some());
+
+        // A consent restarts the service, so a file without a volume takes one only while an edit
+        // is held back. Otherwise it keeps the consent that its content was deployed with.
+        if files.overwrite.is_none() || !self.has_unapplied_upload(project, files.declared_path()) {
+            let same_content = deployed.filter(|it| it.fingerprint == files.fingerprint);
+            files.overwrite = same_content.and_then(|it| it.overwrite);
+        }
+
+        // An earlier release filled a volume only once, when creating it. So ignore new uploads for
+        // the mounts of that release.
+        let is_legacy_mount = files.location_in_volume.is_none();
+        if has_volume && is_legacy_mount {
+            files.packed = deployed.and_then(|deployed| deployed.packed);
+            return;
+        }
+        // If the mount is not deployed yet, no earlier archive is known, and none can be reused.
+        let Some(deployed) = deployed else {
+            set_first_archive(files, None);
+            return;
+        };
+
+        // The fingerprint ignores modification times, which change the archive at each checkout.
+        let has_same_content =
+            files.fingerprint.is_some() && files.fingerprint == deployed.fingerprint;
+        // A folder that is missing on the user's computer is no change either: its files stay in
+        // the volume. But a node may have refused the last archive, because it would overwrite the
+        // service's files. Deploying without the folder is then the way to drop that archive.
+        let is_only_in_volume = has_volume && files.packed.is_none();
+        if has_same_content || (is_only_in_volume && !self.can_cancel_upload(project, files)) {
+            reuse_archive(files, deployed);
+        }
+        // If an earlier release has filled the volume, remember from which archive. The node
+        // compares the volume with it, to find the files that the service has changed.
+        set_first_archive(files, Some(deployed));
+    }
+
+    /// Whether applying without the folder of the mount `files` cancels its last upload. That is so
+    /// while a node holds back changes of that upload, which would overwrite the service's files.
+    fn can_cancel_upload(&self, project: &ProjectName, files: &LocalFiles) -> bool {
+        self.allows(levels::WITHDRAWN_UPLOADS)
+            && self.has_unapplied_upload(project, files.declared_path())
+    }
+
+    /// Whether a node reports that it has not applied all changes of this mounted path.
+    fn has_unapplied_upload(&self, project: &ProjectName, path: &str) -> bool {
+        let services = self.services.values().filter(|service| project.owns(&service.name));
+        services
+            .flat_map(|service| service.withheld_files.iter().flatten())
+            .any(|it| it.path == path)
+    }
+
+    /// Sets `is_from_restart` on the uploaded files in `declaration` that come from `disco
+    /// restart`. A restart asks the user no questions, so the node applies such content cautiously,
+    /// and deletes nothing. `set` is the uploaded version of the project. Call this after
+    /// [`State::complete_declaration`].
+    ///
+    /// A later apply of the same content clears the flag. That replaces the task, and the node
+    /// applies the remaining changes or reports a conflict.
+    pub(in crate::logic::state) fn mark_restart_uploads(
+        &self,
+        project: &ProjectName,
+        set: &ModuleSet,
+        declaration: &mut Declaration,
+    ) {
+        if !self.allows(levels::SAFE_RESTARTS) {
+            return;
+        }
+
+        // A dry run has the version 0, and the stored record of the script says nothing about it.
+        let script = if set.version == 0 { None } else { self.script_of(project) };
+        let origin = VersionOrigin {
+            is_restart: set.scope().keeps_containers
+                && set.feature_level >= Some(levels::SAFE_RESTARTS),
+            is_already_applied: script.is_some_and(|script| script.applied == set.version),
+            is_rollback: script.is_some_and(|script| script.is_rollback.is_some()),
+            is_after_failure: script.is_some_and(|script| script.failed.is_some()),
+        };
+
+        for (name, spec) in &mut declaration.services {
+            let service = self.services.get(name);
+            for files in local_files_mut(spec) {
+                let is_from_restart = counts_as_restart_upload(files, service, &origin);
+                if let Some(part) = &mut files.location_in_volume {
+                    part.is_from_restart = is_from_restart.then_some(true);
+                }
+            }
+        }
+    }
+
+    /// Whether the project follows the rules that came with feature level 8: volumes for an image's
+    /// `VOLUME`s and for writable uploaded files, and common nodes for services that share folders.
+    /// A version from an earlier release keeps the old rules, so that an upgrade changes no
+    /// service.
+    pub(crate) fn uses_implicit_volumes(&self, project: &ProjectName, is_plan: bool) -> bool {
+        (is_plan && self.allows(levels::LOCAL_VOLUMES))
+            || self.script_of(project).is_some_and(|script| script.local_volumes.is_some())
+    }
+
+    /// The tasks that still use a volume that is to be merged, for each such volume. They must all
+    /// end before a successor can start.
+    pub(crate) fn tasks_before_merges(&self) -> impl Iterator<Item = Vec<&TaskRecord>> {
+        let merges = self.volumes.iter().flat_map(|volumes| volumes.merges.iter().flatten());
+        let users = move |from| {
+            self.tasks.values().filter(move |task| {
+                task.should_run && self.spec_of(task).is_some_and(|spec| uses(spec, from))
+            })
+        };
+        merges.map(move |merge| users(&merge.from).collect())
+    }
+
+    /// Returns the volumes whose files this task must copy into its own volumes, leaving out those
+    /// that never had content. The node can then treat a missing folder as an error.
+    pub(in crate::logic::state) fn filled_merges_of(&self, task: &TaskRecord) -> Vec<VolumeMerge> {
+        self.merges_of(task)
+            .into_iter()
+            .filter(|merge| self.volume(&merge.from).is_some_and(|from| from.is_filled.is_some()))
+            .collect()
     }
 }
 

@@ -30,6 +30,7 @@ use disco_model::{
 /// long enough for a node to restart.
 const FAILURES_MAX: u32 = 6;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     pub fn moving(&self) -> Option<&VolumeMove> {
         self.volumes.as_ref()?.moving.as_deref()
@@ -410,6 +411,16 @@ impl State {
         CommandOutcome::Done
     }
 
+    /// Removes the record of the move, and marks the move's temporary repositories for deletion.
+    fn take_move(&mut self) -> Option<Box<VolumeMove>> {
+        let moving = self.volumes.as_mut()?.moving.take()?;
+        moving.volumes.iter().for_each(|part| self.delete_repositories_of(part.new));
+        Some(moving)
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Abandons the move in progress after the cluster was recovered from the loss of most
     /// managers. The move may have been completed or cancelled by log entries that only the lost
     /// managers had. Either node may therefore have the newest data, so both nodes keep their data.
@@ -428,12 +439,5 @@ impl State {
             );
             self.event("volume.not_moved", &part.name, &message);
         }
-    }
-
-    /// Removes the record of the move, and marks the move's temporary repositories for deletion.
-    fn take_move(&mut self) -> Option<Box<VolumeMove>> {
-        let moving = self.volumes.as_mut()?.moving.take()?;
-        moving.volumes.iter().for_each(|part| self.delete_repositories_of(part.new));
-        Some(moving)
     }
 }

@@ -44,6 +44,7 @@ fn is_place_of_admin(script: &ScriptRecord) -> bool {
     script.is_storage_from_admin.unwrap_or_else(|| script.deployed().is_some_and(is_by_admin))
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     pub(crate) fn backup_options(&self, project: &ProjectName) -> Option<&BackupOptions> {
         self.script_of(project)?.backups.as_deref()
@@ -117,28 +118,6 @@ impl State {
         }
     }
 
-    /// Returns the other projects whose backup location would change if the first project declared
-    /// `first_options`, and their new location. The plan of an apply shows this to the user.
-    pub(crate) fn inherited_location_change(
-        &self,
-        first_options: Option<&BackupOptions>,
-    ) -> (Vec<String>, Option<BackupDestination>) {
-        let mut projects = Vec::new();
-        let mut location = None;
-        for project in self.projects().filter(|project| !project.is_first()) {
-            let options = self.backup_options(project);
-            let new_location = options
-                .and_then(BackupOptions::external_storage)
-                .or_else(|| self.inherited_backup_location(project, options, first_options));
-            let current_location = || self.backup_location_with_options(project, options);
-            if self.allows(levels::PLACES) && new_location != current_location() {
-                projects.push(project.to_string());
-                location = new_location;
-            }
-        }
-        (projects, location)
-    }
-
     /// Records who chose the project's backup location, and which projects use the default. Called
     /// before the version `set` takes effect. `has_plan` is true for an apply or a user's rollback,
     /// whose plan has shown [`State::inherited_location_change`]. An automatic rollback has no
@@ -171,6 +150,76 @@ impl State {
         let is_applied_by_admin = set.permissions.is_none() && set.number.is_some();
         let was_chosen_by_admin = old_location == new_location && is_place_of_admin(script);
         script.is_storage_from_admin = Some(is_applied_by_admin || was_chosen_by_admin);
+    }
+
+    /// Records that a user has saved the password of this volume's backups outside the cluster.
+    /// Refuses if the volume has no backups.
+    pub(super) fn password_saved(&mut self, volume: &str) -> CommandOutcome {
+        let mut outcome = CommandOutcome::refused("not_found", "this volume has no backups".into());
+        for repository in
+            self.active_repositories_mut().filter(|repository| repository.volume_name() == volume)
+        {
+            repository.is_password_saved = Some(true);
+            outcome = CommandOutcome::Done;
+        }
+        outcome
+    }
+
+    /// The bucket of `to: "s3"`. Only the first project names it, because its folder makes the
+    /// bucket and lets the nodes use it.
+    fn own_bucket(&self, project: &ProjectName) -> Option<&Bucket> {
+        self.script_of(project)?.backups.as_ref()?.cluster_bucket()
+    }
+
+    /// Returns the bucket for a project's `to: "s3"`. A project takes the first project's bucket,
+    /// and keeps it if the first project stops using it.
+    fn shared_bucket(&self, project: &ProjectName) -> Option<&Bucket> {
+        self.own_bucket(&ProjectName::FIRST).or_else(|| self.own_bucket(project))
+    }
+
+    /// Checks that a project other than the first uses `to: "s3"` only with the cluster's existing
+    /// bucket.
+    ///
+    /// # Errors
+    /// Returns a message for the user if the first project has not set up that bucket.
+    pub(in crate::logic::state) fn check_own_bucket(
+        &self,
+        project: &ProjectName,
+        declaration: &Declaration,
+    ) -> Result<(), String> {
+        match declaration.cluster_bucket() {
+            Some(bucket) if !project.is_first() && self.shared_bucket(project) != Some(bucket) => {
+                Err("`to: \"s3\"` needs the cluster's bucket: first apply cluster.backups({ to: \
+                     \"s3\" }) in the folder with client.js"
+                    .into())
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns the other projects whose backup location would change if the first project declared
+    /// `first_options`, and their new location. The plan of an apply shows this to the user.
+    pub(crate) fn inherited_location_change(
+        &self,
+        first_options: Option<&BackupOptions>,
+    ) -> (Vec<String>, Option<BackupDestination>) {
+        let mut projects = Vec::new();
+        let mut location = None;
+        for project in self.projects().filter(|project| !project.is_first()) {
+            let options = self.backup_options(project);
+            let new_location = options
+                .and_then(BackupOptions::external_storage)
+                .or_else(|| self.inherited_backup_location(project, options, first_options));
+            let current_location = || self.backup_location_with_options(project, options);
+            if self.allows(levels::PLACES) && new_location != current_location() {
+                projects.push(project.to_string());
+                location = new_location;
+            }
+        }
+        (projects, location)
     }
 
     /// Adds the backup options that the project's script does not state itself to `declaration`,
@@ -278,31 +327,6 @@ impl State {
         names
     }
 
-    /// Records that a user has saved the password of this volume's backups outside the cluster.
-    /// Refuses if the volume has no backups.
-    pub(super) fn password_saved(&mut self, volume: &str) -> CommandOutcome {
-        let mut outcome = CommandOutcome::refused("not_found", "this volume has no backups".into());
-        for repository in
-            self.active_repositories_mut().filter(|repository| repository.volume_name() == volume)
-        {
-            repository.is_password_saved = Some(true);
-            outcome = CommandOutcome::Done;
-        }
-        outcome
-    }
-
-    /// The bucket of `to: "s3"`. Only the first project names it, because its folder makes the
-    /// bucket and lets the nodes use it.
-    fn own_bucket(&self, project: &ProjectName) -> Option<&Bucket> {
-        self.script_of(project)?.backups.as_ref()?.cluster_bucket()
-    }
-
-    /// Returns the bucket for a project's `to: "s3"`. A project takes the first project's bucket,
-    /// and keeps it if the first project stops using it.
-    fn shared_bucket(&self, project: &ProjectName) -> Option<&Bucket> {
-        self.own_bucket(&ProjectName::FIRST).or_else(|| self.own_bucket(project))
-    }
-
     /// If a project other than the first declares `to: "s3"`, fills in the cluster's existing
     /// bucket, which only the first project can create.
     pub(super) fn share_own_bucket(&self, project: &ProjectName, declaration: &mut Declaration) {
@@ -317,26 +341,6 @@ impl State {
             && let Some(shared) = self.shared_bucket(project)
         {
             declared.clone_from(shared);
-        }
-    }
-
-    /// Checks that a project other than the first uses `to: "s3"` only with the cluster's existing
-    /// bucket.
-    ///
-    /// # Errors
-    /// Returns a message for the user if the first project has not set up that bucket.
-    pub(in crate::logic::state) fn check_own_bucket(
-        &self,
-        project: &ProjectName,
-        declaration: &Declaration,
-    ) -> Result<(), String> {
-        match declaration.cluster_bucket() {
-            Some(bucket) if !project.is_first() && self.shared_bucket(project) != Some(bucket) => {
-                Err("`to: \"s3\"` needs the cluster's bucket: first apply cluster.backups({ to: \
-                     \"s3\" }) in the folder with client.js"
-                    .into())
-            }
-            _ => Ok(()),
         }
     }
 }

@@ -78,6 +78,7 @@ pub struct Volumes {
     pub mirrors: Option<BTreeMap<u64, MirrorRecord>>,
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     pub fn volume(&self, name: &str) -> Option<&VolumeRecord> {
         self.volumes.as_ref()?.by_name.get(name)
@@ -104,21 +105,6 @@ impl State {
             .values()
             .filter(move |service| self.service_uses_volume(service, volume))
             .map(|service| service.name.as_str())
-    }
-
-    /// Returns [`State::users_of_volume`] for each existing volume that has users, in one pass.
-    pub(crate) fn users_by_volume(&self) -> BTreeMap<&str, BTreeSet<&str>> {
-        let mut users = BTreeMap::<&str, BTreeSet<&str>>::new();
-        for service in self.services.values() {
-            let mounts = service.specs.values().flat_map(|spec| spec.stateful_mounts());
-            let mounts: BTreeSet<&str> = mounts.collect();
-            for (volume, _) in mounts.into_iter().flat_map(|mount| self.volumes_for(mount)) {
-                if self.service_uses_volume(service, volume) {
-                    users.entry(volume).or_default().insert(&service.name);
-                }
-            }
-        }
-        users
     }
 
     /// Whether the service's newest version, or the version of any of its tasks, mounts the volume.
@@ -152,14 +138,6 @@ impl State {
             .any(|spec| mounts_volume(spec))
     }
 
-    /// The numbers of a service's volumes, in the order of `ServiceSpec::stateful_mounts`. A volume
-    /// that does not exist gets 0.
-    pub(in crate::logic::state) fn volume_numbers(&self, spec: &ServiceSpec) -> Vec<u64> {
-        spec.stateful_mounts()
-            .map(|name| self.volume(name).map_or(0, |volume| volume.number))
-            .collect()
-    }
-
     /// The volumes on this node that restored backups have replaced, and that may be newer than
     /// those backups.
     fn replaced_volumes_kept_on(&self, node: NodeId) -> impl Iterator<Item = &TrashedVolume> {
@@ -167,21 +145,6 @@ impl State {
             .trashed_volumes()
             .filter(move |old| old.record.node == node && old.never_expires && !old.is_expired);
         replaced.filter(|old| self.disk(old.record.number).is_none())
-    }
-
-    /// Whether this node and its machine must not be removed, because they hold needed data. Needed
-    /// data is a volume, a mirror, an old volume that was replaced by a restored backup, or the
-    /// last backup of data that is on a lost node, has vanished or was removed.
-    pub(crate) fn holds_data(&self, node: NodeId) -> bool {
-        let mut names = self
-            .volumes_on(node)
-            .chain(self.mirrors_on(node))
-            .chain(self.lost_volumes_backed_up_on(node))
-            .chain(self.irreplaceable_backups_on(node).map(Repository::volume_name));
-        names.next().is_some()
-            || self.replaced_volumes_kept_on(node).next().is_some()
-            || self.has_uncompared_mirror(node)
-            || self.obstacle_to_removal(node).is_some()
     }
 
     /// Describes the data that would be lost with this node, like `n2 has the volume data (used by
@@ -500,6 +463,48 @@ impl State {
     }
 }
 
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns [`State::users_of_volume`] for each existing volume that has users, in one pass.
+    pub(crate) fn users_by_volume(&self) -> BTreeMap<&str, BTreeSet<&str>> {
+        let mut users = BTreeMap::<&str, BTreeSet<&str>>::new();
+        for service in self.services.values() {
+            let mounts = service.specs.values().flat_map(|spec| spec.stateful_mounts());
+            let mounts: BTreeSet<&str> = mounts.collect();
+            for (volume, _) in mounts.into_iter().flat_map(|mount| self.volumes_for(mount)) {
+                if self.service_uses_volume(service, volume) {
+                    users.entry(volume).or_default().insert(&service.name);
+                }
+            }
+        }
+        users
+    }
+
+    /// The numbers of a service's volumes, in the order of `ServiceSpec::stateful_mounts`. A volume
+    /// that does not exist gets 0.
+    pub(in crate::logic::state) fn volume_numbers(&self, spec: &ServiceSpec) -> Vec<u64> {
+        spec.stateful_mounts()
+            .map(|name| self.volume(name).map_or(0, |volume| volume.number))
+            .collect()
+    }
+
+    /// Whether this node and its machine must not be removed, because they hold needed data. Needed
+    /// data is a volume, a mirror, an old volume that was replaced by a restored backup, or the
+    /// last backup of data that is on a lost node, has vanished or was removed.
+    pub(crate) fn holds_data(&self, node: NodeId) -> bool {
+        let mut names = self
+            .volumes_on(node)
+            .chain(self.mirrors_on(node))
+            .chain(self.lost_volumes_backed_up_on(node))
+            .chain(self.irreplaceable_backups_on(node).map(Repository::volume_name));
+        names.next().is_some()
+            || self.replaced_volumes_kept_on(node).next().is_some()
+            || self.has_uncompared_mirror(node)
+            || self.obstacle_to_removal(node).is_some()
+    }
+}
+
+/// Frozen: replaying the log can call these methods.
 impl State {
     pub(crate) fn too_many_volumes(&self) -> String {
         format!(

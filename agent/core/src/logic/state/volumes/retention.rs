@@ -34,6 +34,7 @@ impl Protected {
     }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// The times of the backups from before updates.
     pub(super) fn update_backup_times(&self) -> impl Iterator<Item = u64> {
@@ -364,7 +365,10 @@ impl State {
         }
         CommandOutcome::Done
     }
+}
 
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Returns the instructions for pruning this repository: which snapshots to delete, and which
     /// must stay regardless.
     pub fn retention(&self, repository: &Repository) -> Retention {

@@ -21,6 +21,7 @@ pub(crate) struct SharedFolder<'a> {
     pub is_apart: bool,
 }
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Records in each declared container which host folders of other services it overlaps
     /// (`ContainerSpec::shared_folders`), so that these services are placed on the same node.

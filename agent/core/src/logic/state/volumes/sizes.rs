@@ -8,6 +8,7 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the size limit in bytes of the volume with this full name, or `None` if it has no
     /// limit or is on a cloud disk.

@@ -38,6 +38,7 @@ const HOURLY_KEPT_MS: u64 = 2 * DAY_MS;
 /// Ages advance in steps of this length, because each pruning reads all snapshots.
 const BATCH_MS: u64 = 4 * HOUR_MS;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the round for a backup that the volume's schedule asks for now. A round is the time
     /// of the request, and marks the backups that thinning may delete early. Only schedules that

@@ -46,6 +46,7 @@ fn inherit_history(record: &mut VolumeRecord, replaced: &VolumeRecord, is_new_da
     }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Applies a log command that concerns volumes or their backups. Afterwards, cancels the
     /// operations in progress that the change has made impossible.

@@ -84,6 +84,7 @@ const ENCRYPTION_OVERHEAD_BYTES: usize = 64;
 /// size.
 const LEGACY_SECRETS_MAX: usize = 256;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Stores the encrypted `values` as secrets of the project, for `disco secret set`, and
     /// replaces the tasks that would now get another value. Equal values encrypt to the same bytes,

@@ -23,6 +23,7 @@ fn is_generated(script: &ScriptRecord, name: &str, record: &SecretRecord) -> boo
     is_requested || record.set_by == Some(SecretOrigin::Generated)
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Removes a secret of the project, and returns whether it existed. Refuses while a service
     /// uses it, either directly or as the override of a Compose variable.

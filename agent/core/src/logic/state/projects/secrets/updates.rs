@@ -82,6 +82,7 @@ fn origin_of_secret_update(
     }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Restores the previous values of these secrets, for `disco secret rollback`.
     pub(in crate::logic::state::projects) fn secrets_rollback(

@@ -15,6 +15,7 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Maps each secret of `project` that overrides a Compose variable to the services that use the
     /// variable. For example, if `web` uses `postgres://app:${PASSWORD}@db`, the result maps
@@ -115,7 +116,10 @@ impl State {
             Err(limit_message) => Some(limit_message),
         }
     }
+}
 
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Returns the secrets that `node` needs in order to run these `tasks`, and to pull their
     /// images and the `images` of upcoming updates. A device gets no registry's login, because a
     /// manager pulls its private images.

@@ -12,6 +12,7 @@ use disco_model::services::{
     task::{TaskRecord, TaskState},
 };
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns the restart options for the order of `task`, which runs `spec`. The policy stays
     /// `auto` only while the service may be a job.
@@ -41,6 +42,21 @@ impl State {
             })
     }
 
+    /// Clears the policy `auto` in the new `spec` of a service that ran at the upgrade. It would have
+    /// no effect there, but an unchanged Compose file would show a change in the plan.
+    pub(in crate::logic::state) fn keep_older_restart_policy(
+        &self,
+        name: &str,
+        spec: &mut ServiceSpec,
+    ) {
+        if self.services.get(name).and_then(|it| it.long_running) == Some(LongRunning::AtUpgrade) {
+            spec.restart.is_auto = None;
+        }
+    }
+}
+
+/// Frozen: replaying the log can call these methods.
+impl State {
     fn must_come_back(&self, name: &str, spec: &ServiceSpec) -> bool {
         is_declared_to_come_back(spec)
             || self.services.get(name).is_some_and(|service| service.long_running.is_some())
@@ -65,18 +81,6 @@ impl State {
             if !is_ended_job && let Some(service) = self.services.get_mut(&name) {
                 service.long_running = Some(LongRunning::AtUpgrade);
             }
-        }
-    }
-
-    /// Clears the policy `auto` in the new `spec` of a service that ran at the upgrade. It would have
-    /// no effect there, but an unchanged Compose file would show a change in the plan.
-    pub(in crate::logic::state) fn keep_older_restart_policy(
-        &self,
-        name: &str,
-        spec: &mut ServiceSpec,
-    ) {
-        if self.services.get(name).and_then(|it| it.long_running) == Some(LongRunning::AtUpgrade) {
-            spec.restart.is_auto = None;
         }
     }
 }

@@ -11,6 +11,7 @@ use disco_model::services::{
     service::service_of_one_off, service_record::ServiceRecord, task::TaskState,
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Adds an event when a service drops below its desired number of replicas, and another when it
     /// has them all and is ready.

@@ -24,22 +24,12 @@ use std::collections::BTreeSet;
 /// A version that works on this many nodes is proven, however many others are present.
 const NODES_TO_PROVE: usize = 3;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Whether the tasks of this lost node wait for its return, as long as no other node can take
     /// them over. A node that is drained or being removed is not expected back.
     pub(crate) fn is_expected_back(&self, node: &NodeRecord) -> bool {
         self.allows(levels::LATE_UPDATES) && !node.drained && !self.is_leaving(node)
-    }
-
-    /// Returns the lost nodes that are expected back, and on which `service` may run.
-    pub(crate) fn absent_nodes<'a>(
-        &'a self,
-        service: &'a ServiceRecord,
-    ) -> impl Iterator<Item = &'a NodeRecord> {
-        let lost = self.nodes.values().filter(|node| node.state == NodeState::Lost);
-        lost.filter(|node| {
-            self.is_expected_back(node) && self.may_run(node, &service.name, service.spec())
-        })
     }
 
     /// Returns the tasks by which the service is judged. A service that runs on every node is not
@@ -259,6 +249,20 @@ impl State {
 
         let late = LateUpdate { nodes, is_suspended: false };
         self.late_service(name).late_update = (!late.nodes.is_empty()).then(|| Box::new(late));
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns the lost nodes that are expected back, and on which `service` may run.
+    pub(crate) fn absent_nodes<'a>(
+        &'a self,
+        service: &'a ServiceRecord,
+    ) -> impl Iterator<Item = &'a NodeRecord> {
+        let lost = self.nodes.values().filter(|node| node.state == NodeState::Lost);
+        lost.filter(|node| {
+            self.is_expected_back(node) && self.may_run(node, &service.name, service.spec())
+        })
     }
 }
 

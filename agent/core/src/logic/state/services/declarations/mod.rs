@@ -81,6 +81,7 @@ pub(in crate::logic::state) enum InitializingDependents {
     LeaveRunning,
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the desired number of replicas. A number set by hand overrides the declared number.
     /// For `every-node`, this is the number of eligible nodes. For a service with a schedule, it is

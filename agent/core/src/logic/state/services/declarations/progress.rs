@@ -13,6 +13,7 @@ use disco_model::{
     services::{service::service_of_one_off, service_record::Rollout},
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Records the leader's verdict on the update of the service `name` to `version`, and acts on
     /// it. An update that has stopped may be rolled back. Refuses if the service has another

@@ -21,6 +21,7 @@ use disco_model::{
     volumes::update_copy::UpdateBackupStep,
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Restarts the services that list the service `name` in their option `restart.with`. Call it
     /// after `name` got a new version; `cause` says why it did. Does nothing if that version

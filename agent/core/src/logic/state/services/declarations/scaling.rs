@@ -10,6 +10,7 @@ use disco_model::{
     },
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Sets the number of replicas of the service `name` by hand, which overrides the declared
     /// number. Setting the declared number removes the override. Refuses a number that the cluster

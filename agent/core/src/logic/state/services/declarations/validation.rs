@@ -15,6 +15,7 @@ use disco_model::{
     volumes::local_files::FolderError,
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Checks a service before it enters the state. Usually the leader has already refused an
     /// invalid spec. This check protects the state in case the leader missed it.

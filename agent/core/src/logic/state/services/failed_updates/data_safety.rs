@@ -25,6 +25,7 @@ struct DataConflicts {
     left_out: Vec<String>,
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Adjusts `declaration`, the earlier version of a project that an automatic rollback restores,
     /// so that the rollback harms no data. A service stays as it is if its new image may have

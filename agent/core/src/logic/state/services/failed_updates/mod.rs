@@ -47,6 +47,7 @@ impl Attempt {
     }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Classifies an update of the service `name` that is being given up, for example at its
     /// deadline.

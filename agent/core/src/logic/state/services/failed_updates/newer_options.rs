@@ -5,6 +5,7 @@
 use crate::logic::{levels, state::State};
 use disco_model::{projects::script::ModuleSet, services::service::ServiceSpec};
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Clears the options of `spec` that Disco did not have yet when the project was deployed.
     ///

@@ -14,6 +14,7 @@ use disco_model::{
     volumes::{copies::BackupRef, update_copy::UpdateBackup},
 };
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns the problems that tell users about automatic rollbacks: project versions that have
     /// failed, single services that were rolled back, and rollbacks that wait because the new image

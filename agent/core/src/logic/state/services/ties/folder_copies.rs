@@ -13,6 +13,7 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns the bind-mounted folders whose copies on different nodes are compared, in order to
     /// find incomplete ones. Folders that overlap a writable mount are left out, because they are
@@ -30,46 +31,6 @@ impl State {
         paths
     }
 
-    /// Returns the data folders that services bind-mount writable, or else those that they mount
-    /// read-only.
-    fn mounted_folders(&self, is_writable: bool) -> BTreeSet<&str> {
-        let mounts =
-            self.services.values().flat_map(|it| it.spec().constraining_paths(PathKind::Data));
-        mounts.filter(|(_, writes)| *writes == is_writable).map(|(path, _)| path).collect()
-    }
-
-    /// Returns the nodes, including lost ones, that have files at `path` outside a shared file
-    /// system. Each comes with the measurement of its copy, or `None` if that is not measured yet.
-    pub(crate) fn copies_of_folder(&self, path: &str) -> BTreeMap<NodeId, Option<FolderCopy>> {
-        let mut copies = BTreeMap::new();
-        for node in self.nodes.values() {
-            if let Some(host) = &node.host
-                && host.paths.get(path).is_some_and(|it| it.has_files && !it.is_shared)
-            {
-                copies.insert(node.id, host.sizes.get(path).copied());
-            }
-        }
-        copies
-    }
-
-    /// Returns those of `nodes` that have a complete copy of the folder `path`: one that matches
-    /// its original, or lies on a shared file system. All nodes are returned if there is nothing to
-    /// judge by, because no copy has been measured or a service writes to the folder.
-    pub(crate) fn nodes_with_complete_copy(&self, path: &str, nodes: &[NodeId]) -> Vec<NodeId> {
-        let copies = self.copies_of_folder(path);
-        let is_complete = |node: &NodeId| {
-            copies.get(node).copied().flatten().is_some_and(FolderCopy::is_complete)
-                || self.content_at(*node, path).is_some_and(|it| it.is_shared)
-        };
-        if nodes.iter().all(is_complete)
-            || copies.values().all(Option::is_none)
-            || overlaps(&self.mounted_folders(true), path)
-        {
-            return nodes.to_vec();
-        }
-        nodes.iter().copied().filter(is_complete).collect()
-    }
-
     /// Returns a folder of this spec of which the node has an unfinished or outdated copy.
     pub(crate) fn outdated_folder<'a>(
         &self,
@@ -80,55 +41,6 @@ impl State {
             self.copies_of_folder(path).contains_key(&node)
                 && self.nodes_with_complete_copy(path, &[node]).is_empty()
         })
-    }
-
-    /// Returns the services that have a task on `node` which bind-mounts `path`, each with that
-    /// task's spec.
-    pub(crate) fn readers_on(&self, node: NodeId, path: &str) -> BTreeMap<&str, &ServiceSpec> {
-        let mut readers = BTreeMap::new();
-        for task in self.tasks.on(node) {
-            if let Some(spec) = self.spec_of(task)
-                && spec.constraining_paths(PathKind::Data).any(|(mount_path, _)| mount_path == path)
-            {
-                readers.insert(task.service.as_str(), spec);
-            }
-        }
-        readers
-    }
-
-    /// Stores the measurements of the nodes' copies of the folder `path`. Nodes that no longer have
-    /// a copy are ignored.
-    pub(in crate::logic::state) fn folder_measured(
-        &mut self,
-        path: &str,
-        sizes: &BTreeMap<NodeId, FolderCopy>,
-    ) -> CommandOutcome {
-        for node in self.copies_of_folder(path).into_keys() {
-            if let Some(size) = sizes.get(&node) {
-                self.change_host(node, |host| _ = host.sizes.insert(path.into(), *size));
-            }
-        }
-        CommandOutcome::Done
-    }
-
-    /// Marks all nodes' copies of the folder `path` as complete, for `disco volume accept`. Returns
-    /// `None` if they already are.
-    pub(in crate::logic::state) fn accept_copies(&mut self, path: &str) -> Option<CommandOutcome> {
-        let copies = self.copies_of_folder(path);
-        let nodes = Vec::from_iter(copies.keys().copied());
-        if self.nodes_with_complete_copy(path, &nodes) == nodes {
-            return None;
-        }
-        let accepted_copy = |node: &NodeId| {
-            let old = copies[node].unwrap_or_default();
-
-            // Clear the size on online nodes. It may be outdated, and the next measurement would
-            // then look like an edit of the folder.
-            let size = if self.is_present(*node) { None } else { old.size };
-            FolderCopy { size, needed: None, ..old }
-        };
-        let sizes = nodes.iter().map(|node| (*node, accepted_copy(node))).collect();
-        Some(self.folder_measured(path, &sizes))
     }
 
     /// Returns a problem for each service and node where a task mounts a copy of a read-only folder
@@ -217,6 +129,98 @@ impl State {
             }
         }
         notes
+    }
+}
+
+/// Frozen: replaying the log can call these methods.
+impl State {
+    /// Returns the data folders that services bind-mount writable, or else those that they mount
+    /// read-only.
+    fn mounted_folders(&self, is_writable: bool) -> BTreeSet<&str> {
+        let mounts =
+            self.services.values().flat_map(|it| it.spec().constraining_paths(PathKind::Data));
+        mounts.filter(|(_, writes)| *writes == is_writable).map(|(path, _)| path).collect()
+    }
+
+    /// Returns the nodes, including lost ones, that have files at `path` outside a shared file
+    /// system. Each comes with the measurement of its copy, or `None` if that is not measured yet.
+    pub(crate) fn copies_of_folder(&self, path: &str) -> BTreeMap<NodeId, Option<FolderCopy>> {
+        let mut copies = BTreeMap::new();
+        for node in self.nodes.values() {
+            if let Some(host) = &node.host
+                && host.paths.get(path).is_some_and(|it| it.has_files && !it.is_shared)
+            {
+                copies.insert(node.id, host.sizes.get(path).copied());
+            }
+        }
+        copies
+    }
+
+    /// Returns those of `nodes` that have a complete copy of the folder `path`: one that matches
+    /// its original, or lies on a shared file system. All nodes are returned if there is nothing to
+    /// judge by, because no copy has been measured or a service writes to the folder.
+    pub(crate) fn nodes_with_complete_copy(&self, path: &str, nodes: &[NodeId]) -> Vec<NodeId> {
+        let copies = self.copies_of_folder(path);
+        let is_complete = |node: &NodeId| {
+            copies.get(node).copied().flatten().is_some_and(FolderCopy::is_complete)
+                || self.content_at(*node, path).is_some_and(|it| it.is_shared)
+        };
+        if nodes.iter().all(is_complete)
+            || copies.values().all(Option::is_none)
+            || overlaps(&self.mounted_folders(true), path)
+        {
+            return nodes.to_vec();
+        }
+        nodes.iter().copied().filter(is_complete).collect()
+    }
+
+    /// Returns the services that have a task on `node` which bind-mounts `path`, each with that
+    /// task's spec.
+    pub(crate) fn readers_on(&self, node: NodeId, path: &str) -> BTreeMap<&str, &ServiceSpec> {
+        let mut readers = BTreeMap::new();
+        for task in self.tasks.on(node) {
+            if let Some(spec) = self.spec_of(task)
+                && spec.constraining_paths(PathKind::Data).any(|(mount_path, _)| mount_path == path)
+            {
+                readers.insert(task.service.as_str(), spec);
+            }
+        }
+        readers
+    }
+
+    /// Stores the measurements of the nodes' copies of the folder `path`. Nodes that no longer have
+    /// a copy are ignored.
+    pub(in crate::logic::state) fn folder_measured(
+        &mut self,
+        path: &str,
+        sizes: &BTreeMap<NodeId, FolderCopy>,
+    ) -> CommandOutcome {
+        for node in self.copies_of_folder(path).into_keys() {
+            if let Some(size) = sizes.get(&node) {
+                self.change_host(node, |host| _ = host.sizes.insert(path.into(), *size));
+            }
+        }
+        CommandOutcome::Done
+    }
+
+    /// Marks all nodes' copies of the folder `path` as complete, for `disco volume accept`. Returns
+    /// `None` if they already are.
+    pub(in crate::logic::state) fn accept_copies(&mut self, path: &str) -> Option<CommandOutcome> {
+        let copies = self.copies_of_folder(path);
+        let nodes = Vec::from_iter(copies.keys().copied());
+        if self.nodes_with_complete_copy(path, &nodes) == nodes {
+            return None;
+        }
+        let accepted_copy = |node: &NodeId| {
+            let old = copies[node].unwrap_or_default();
+
+            // Clear the size on online nodes. It may be outdated, and the next measurement would
+            // then look like an edit of the folder.
+            let size = if self.is_present(*node) { None } else { old.size };
+            FolderCopy { size, needed: None, ..old }
+        };
+        let sizes = nodes.iter().map(|node| (*node, accepted_copy(node))).collect();
+        Some(self.folder_measured(path, &sizes))
     }
 }
 

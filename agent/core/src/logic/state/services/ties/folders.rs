@@ -64,6 +64,7 @@ fn preference_for(path: &str, nodes: Vec<NodeId>) -> PlacementConstraint {
     PlacementConstraint { kind: ConstraintKind::Home, name: path.into(), nodes, is_required: false }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Whether `name` is a host path for which any node's own files will do, like `/etc/hosts` or a
     /// cache folder. A service that mounts such a path is free to move, and no files are copied.
@@ -404,6 +405,62 @@ impl State {
             })
     }
 
+    /// Returns a message for the user if the files of the writable bind mount `path` cannot move
+    /// from the node `from` to the node `to`. `None` means that no obstacle is known.
+    pub(in crate::logic::state) fn obstacle_to_move(
+        &self,
+        path: &str,
+        from: NodeId,
+        to: NodeId,
+    ) -> Option<String> {
+        let refusal = format!("its services write to {path}, a bind mount, which cannot move");
+        if !self.allows(levels::TIES) {
+            return Some(refusal);
+        }
+        let option = format!("`place: {{ on_each_node: [\"{path}\"] }}`");
+        let target_name = &self.nodes.get(&to)?.name;
+        let is_shared = |node| self.content_at(node, path).is_some_and(|it| it.is_shared);
+
+        // System paths and shared file systems are never copied.
+        if PathKind::classify(path) != PathKind::Data
+            || is_system(path)
+            || is_shared(from)
+            || is_shared(to)
+        {
+            return Some(format!("{refusal}: if {target_name} has it too, set {option}"));
+        }
+        if self.users_of_volume(path).next().is_none() {
+            return Some(format!(
+                "no single task writes to {path} any more: run `disco volume rm {}` to stop \
+                 tracking it; its files are kept",
+                shell::word(&path)
+            ));
+        }
+
+        // Refuse if a task on the old node mounts an overlapping folder.
+        let overlaps = |spec: &ServiceSpec| has_mount_blocking_move(spec, path);
+        if let Some(task) =
+            self.tasks.on(from).find(|task| self.spec_of(task).is_some_and(overlaps))
+        {
+            return Some(format!(
+                "{refusal}, because a mount of {} overlaps it: stop its services, copy it to \
+                 {target_name}, and set {option} during the move",
+                task.service
+            ));
+        }
+
+        // The move does not overwrite existing files.
+        self.content_at(to, path)?.has_files.then(|| {
+            format!(
+                "{path} on {target_name} is not empty: rename it on that node, so that the move can copy \
+                 the current files; if the nodes share it, set {option} instead"
+            )
+        })
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Whether `command` might start a stopped service whose placement depends on where the files
     /// of a bind mount are. A user may have moved those files during the stop. So if this is true,
     /// the leader gets fresh reports of the nodes' paths before it proposes the command.
@@ -504,58 +561,5 @@ impl State {
             nodes.iter().filter_map(|node| Some(self.nodes.get(node)?.name.clone())).collect();
         names.sort();
         names
-    }
-
-    /// Returns a message for the user if the files of the writable bind mount `path` cannot move
-    /// from the node `from` to the node `to`. `None` means that no obstacle is known.
-    pub(in crate::logic::state) fn obstacle_to_move(
-        &self,
-        path: &str,
-        from: NodeId,
-        to: NodeId,
-    ) -> Option<String> {
-        let refusal = format!("its services write to {path}, a bind mount, which cannot move");
-        if !self.allows(levels::TIES) {
-            return Some(refusal);
-        }
-        let option = format!("`place: {{ on_each_node: [\"{path}\"] }}`");
-        let target_name = &self.nodes.get(&to)?.name;
-        let is_shared = |node| self.content_at(node, path).is_some_and(|it| it.is_shared);
-
-        // System paths and shared file systems are never copied.
-        if PathKind::classify(path) != PathKind::Data
-            || is_system(path)
-            || is_shared(from)
-            || is_shared(to)
-        {
-            return Some(format!("{refusal}: if {target_name} has it too, set {option}"));
-        }
-        if self.users_of_volume(path).next().is_none() {
-            return Some(format!(
-                "no single task writes to {path} any more: run `disco volume rm {}` to stop \
-                 tracking it; its files are kept",
-                shell::word(&path)
-            ));
-        }
-
-        // Refuse if a task on the old node mounts an overlapping folder.
-        let overlaps = |spec: &ServiceSpec| has_mount_blocking_move(spec, path);
-        if let Some(task) =
-            self.tasks.on(from).find(|task| self.spec_of(task).is_some_and(overlaps))
-        {
-            return Some(format!(
-                "{refusal}, because a mount of {} overlaps it: stop its services, copy it to \
-                 {target_name}, and set {option} during the move",
-                task.service
-            ));
-        }
-
-        // The move does not overwrite existing files.
-        self.content_at(to, path)?.has_files.then(|| {
-            format!(
-                "{path} on {target_name} is not empty: rename it on that node, so that the move can copy \
-                 the current files; if the nodes share it, set {option} instead"
-            )
-        })
     }
 }

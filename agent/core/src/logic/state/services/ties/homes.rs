@@ -32,6 +32,7 @@ fn volumes_and_written_folders(spec: &ServiceSpec) -> impl Iterator<Item = &str>
     spec.stateful_mounts().chain(spec.folders_of_replicas())
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Whether the service has one task, also after `disco service scale`.
     pub(crate) fn is_single(&self, service: &str, spec: &ServiceSpec) -> bool {
@@ -77,83 +78,6 @@ impl State {
             is_candidate(&node.id) && self.takes_tasks(node) && self.may_run(node, service, spec)
         });
         candidates.min_by_key(|node| node.joined_ms).map(|node| node.id)
-    }
-
-    /// Returns the node that a task prefers if several are suitable, or `None` if it has no
-    /// preference. A service with one task prefers its home, where it began. A Compose service
-    /// otherwise prefers to be near its data.
-    ///
-    /// `node_of_volume` finds the node of a volume, including one that the scheduler is about to
-    /// create.
-    pub(crate) fn preferred_node(
-        &self,
-        service: &str,
-        spec: &ServiceSpec,
-        node_of_volume: impl Fn(&str) -> Option<NodeId>,
-    ) -> Option<NodeId> {
-        let has_one_task = self.is_single(service, spec);
-        if has_one_task && let Some(home) = self.homes(service, spec).first() {
-            return Some(*home);
-        }
-        if !spec.is_from_compose() {
-            return None;
-        }
-
-        // A stack is a group of services that networks or dependencies connect. Keep its data on
-        // one node, because with data on two, the loss of either would stop it. A service without
-        // data looks only at its own mounts.
-        let has_data = self.keeps_data_on_node(spec);
-        let related_specs = if has_data { self.stack_of(service) } else { vec![spec] };
-        let mut volumes = related_specs.iter().flat_map(|spec| volumes_and_written_folders(spec));
-        if let Some(node) = volumes.find_map(node_of_volume) {
-            return Some(node);
-        }
-
-        // No data has a node yet. Stateless replicas are free to spread over the nodes.
-        if !has_one_task && !has_data {
-            return None;
-        }
-        // Compose assumes one machine. If these services publish a port, or use the host's sockets
-        // or network, prefer the oldest suitable node as that machine.
-        self.node_for_single_machine(service, spec, &related_specs)
-    }
-
-    /// Returns the oldest node that suits `spec`, if one of the `related_specs` publishes a port,
-    /// or uses a socket or the network of its host. Compose assumes a single machine, and the
-    /// oldest node stands in for it.
-    fn node_for_single_machine(
-        &self,
-        service: &str,
-        spec: &ServiceSpec,
-        related_specs: &[&ServiceSpec],
-    ) -> Option<NodeId> {
-        let depends_on_machine =
-            |spec: &&ServiceSpec| spec.has_public_port() || !spec.host_dependencies().is_empty();
-        if !related_specs.iter().any(depends_on_machine) {
-            return None;
-        }
-        let any_node = |_: &NodeId| true;
-        self.oldest_node(service, spec, any_node)
-    }
-
-    /// Whether the service has a volume or a writable bind mount whose data is on one particular
-    /// node. Paths that every node has, like `/etc/hosts`, do not count.
-    fn keeps_data_on_node(&self, spec: &ServiceSpec) -> bool {
-        self.node_bound_data(spec).chain(spec.folders_of_replicas()).next().is_some()
-    }
-
-    /// Returns the specs of the service's stack: the service itself, and the services of its
-    /// project that are connected to it, directly or indirectly, by a common network or by `after`.
-    fn stack_of(&self, service: &str) -> Vec<&ServiceSpec> {
-        let project = ProjectName::from_full_name(service);
-        let start = self.declared_service(service).map(|service| service.name.as_str());
-        let names = reachable(start, |name| {
-            let current = &self.services[name];
-            let in_project = self.services.values().filter(|other| project.owns(&other.name));
-            let neighbours = in_project.filter(|other| are_connected(current, other));
-            neighbours.map(|other| other.name.as_str()).collect()
-        });
-        names.into_iter().map(|name| self.services[name].spec()).collect()
     }
 
     /// Updates the records that steer later placements, after a task of this `version` of `service`
@@ -259,5 +183,85 @@ impl State {
         if let Some(service) = self.services.get_mut(service) {
             service.first_nodes = Some(nodes);
         }
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns the node that a task prefers if several are suitable, or `None` if it has no
+    /// preference. A service with one task prefers its home, where it began. A Compose service
+    /// otherwise prefers to be near its data.
+    ///
+    /// `node_of_volume` finds the node of a volume, including one that the scheduler is about to
+    /// create.
+    pub(crate) fn preferred_node(
+        &self,
+        service: &str,
+        spec: &ServiceSpec,
+        node_of_volume: impl Fn(&str) -> Option<NodeId>,
+    ) -> Option<NodeId> {
+        let has_one_task = self.is_single(service, spec);
+        if has_one_task && let Some(home) = self.homes(service, spec).first() {
+            return Some(*home);
+        }
+        if !spec.is_from_compose() {
+            return None;
+        }
+
+        // A stack is a group of services that networks or dependencies connect. Keep its data on
+        // one node, because with data on two, the loss of either would stop it. A service without
+        // data looks only at its own mounts.
+        let has_data = self.keeps_data_on_node(spec);
+        let related_specs = if has_data { self.stack_of(service) } else { vec![spec] };
+        let mut volumes = related_specs.iter().flat_map(|spec| volumes_and_written_folders(spec));
+        if let Some(node) = volumes.find_map(node_of_volume) {
+            return Some(node);
+        }
+
+        // No data has a node yet. Stateless replicas are free to spread over the nodes.
+        if !has_one_task && !has_data {
+            return None;
+        }
+        // Compose assumes one machine. If these services publish a port, or use the host's sockets
+        // or network, prefer the oldest suitable node as that machine.
+        self.node_for_single_machine(service, spec, &related_specs)
+    }
+
+    /// Returns the oldest node that suits `spec`, if one of the `related_specs` publishes a port,
+    /// or uses a socket or the network of its host. Compose assumes a single machine, and the
+    /// oldest node stands in for it.
+    fn node_for_single_machine(
+        &self,
+        service: &str,
+        spec: &ServiceSpec,
+        related_specs: &[&ServiceSpec],
+    ) -> Option<NodeId> {
+        let depends_on_machine =
+            |spec: &&ServiceSpec| spec.has_public_port() || !spec.host_dependencies().is_empty();
+        if !related_specs.iter().any(depends_on_machine) {
+            return None;
+        }
+        let any_node = |_: &NodeId| true;
+        self.oldest_node(service, spec, any_node)
+    }
+
+    /// Whether the service has a volume or a writable bind mount whose data is on one particular
+    /// node. Paths that every node has, like `/etc/hosts`, do not count.
+    fn keeps_data_on_node(&self, spec: &ServiceSpec) -> bool {
+        self.node_bound_data(spec).chain(spec.folders_of_replicas()).next().is_some()
+    }
+
+    /// Returns the specs of the service's stack: the service itself, and the services of its
+    /// project that are connected to it, directly or indirectly, by a common network or by `after`.
+    fn stack_of(&self, service: &str) -> Vec<&ServiceSpec> {
+        let project = ProjectName::from_full_name(service);
+        let start = self.declared_service(service).map(|service| service.name.as_str());
+        let names = reachable(start, |name| {
+            let current = &self.services[name];
+            let in_project = self.services.values().filter(|other| project.owns(&other.name));
+            let neighbours = in_project.filter(|other| are_connected(current, other));
+            neighbours.map(|other| other.name.as_str()).collect()
+        });
+        names.into_iter().map(|name| self.services[name].spec()).collect()
     }
 }

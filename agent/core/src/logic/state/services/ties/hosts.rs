@@ -13,6 +13,7 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// The command to propose if a node reports another host name than its record has.
     pub(crate) fn hostname_change(&self, node: NodeId, reported: &str) -> Option<Command> {
@@ -21,7 +22,10 @@ impl State {
         (is_new && is_valid && self.allows(levels::TIES))
             .then(|| Command::NodeHostname { node, name: reported.into() })
     }
+}
 
+/// Frozen: replaying the log can call these methods.
+impl State {
     /// Returns the nodes that the service's `place.node` refers to: the servers with that name, or
     /// else the device with that id or name, if the service may run on devices.
     pub(crate) fn named_nodes(&self, service: &str, spec: &ServiceSpec) -> Vec<NodeId> {

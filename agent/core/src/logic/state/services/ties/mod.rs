@@ -47,6 +47,7 @@ fn prefers_home_during_update(spec: &ServiceSpec) -> bool {
     spec.is_from_compose() && spec.has_public_port() && !spec.update.insists_on_start_first()
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns all ties of a service. A tie is a reason to run only on certain nodes, such as a
     /// volume or a mounted socket. A task needs a node that all ties with `is_required` allow; the
@@ -136,22 +137,6 @@ impl State {
             nodes,
             is_required: !is_only_preference,
         }
-    }
-
-    /// Returns a CDI device (such as a GPU) that the service needs, but that no node is known to
-    /// have. `ties` are the service's placement constraints. They contain one for each device that
-    /// some node has, so a device without one is missing.
-    pub(crate) fn missing_device<'a>(
-        &self,
-        service: &str,
-        spec: &'a ServiceSpec,
-        ties: &[PlacementConstraint],
-    ) -> Option<&'a str> {
-        // These services get no ties to CDI devices, so their absence means nothing.
-        if self.is_on_every_node(service, spec) || self.has_devices_for(service, spec) {
-            return None;
-        }
-        spec.cdi_devices().find(|device| ties.iter().all(|tie| tie.name != *device))
     }
 
     /// Returns the constraint that limits a service to the nodes that have the CDI device `device`,
@@ -322,5 +307,24 @@ impl State {
     fn has_firm_ties(&self, service: &str) -> bool {
         self.declared_service(service)
             .is_none_or(|service| service.has_strict_constraints.is_some())
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns a CDI device (such as a GPU) that the service needs, but that no node is known to
+    /// have. `ties` are the service's placement constraints. They contain one for each device that
+    /// some node has, so a device without one is missing.
+    pub(crate) fn missing_device<'a>(
+        &self,
+        service: &str,
+        spec: &'a ServiceSpec,
+        ties: &[PlacementConstraint],
+    ) -> Option<&'a str> {
+        // These services get no ties to CDI devices, so their absence means nothing.
+        if self.is_on_every_node(service, spec) || self.has_devices_for(service, spec) {
+            return None;
+        }
+        spec.cdi_devices().find(|device| ties.iter().all(|tie| tie.name != *device))
     }
 }

@@ -19,6 +19,7 @@ pub(crate) struct RemovalObstacle {
     pub way_out: String,
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns what the cluster would lose, besides volumes, if the node `id` were removed: the
     /// only copy of a mounted folder, or a socket, network or device that a task needs. Returns

@@ -13,6 +13,7 @@ use disco_model::{
     },
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the device that has the volume, or had it until it was removed.
     pub(crate) fn device_of(&self, volume: &VolumeRecord) -> Option<NodeId> {
@@ -23,12 +24,6 @@ impl State {
     /// comes to another node, but a device shares none with another node.
     pub(crate) fn may_add_to(&self, volume: &VolumeRecord, repository: &Repository) -> bool {
         repository.device == self.device_of(volume)
-    }
-
-    /// Returns since when the volume's current data has had no backup, as far as its node is to
-    /// blame: each absence of a device moves that time forward.
-    pub(crate) fn online_without_backup_since_ms(&self, volume: &VolumeRecord) -> u64 {
-        self.without_backup_since_ms(volume) + volume.absent_ms.unwrap_or(0)
     }
 
     fn without_backup_since_ms(&self, volume: &VolumeRecord) -> u64 {
@@ -129,6 +124,15 @@ impl State {
         repository.newest.is_some()
             && repository.device.is_some_and(|device| self.is_present(device))
             && !self.must_stay_untouched(number, repository)
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns since when the volume's current data has had no backup, as far as its node is to
+    /// blame: each absence of a device moves that time forward.
+    pub(crate) fn online_without_backup_since_ms(&self, volume: &VolumeRecord) -> u64 {
+        self.without_backup_since_ms(volume) + volume.absent_ms.unwrap_or(0)
     }
 }
 

@@ -15,6 +15,7 @@ use disco_model::{
     },
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// The repositories that would survive the loss of the volume's node.
     pub(crate) fn backups_elsewhere(
@@ -82,18 +83,6 @@ impl State {
         } else {
             None
         }
-    }
-
-    /// Where the next backup goes. If the project has a bucket or a folder, the backup goes there.
-    /// Otherwise it goes to the same node as last time, because then only changes are sent. If
-    /// that node is full, it goes to the next node. The first backup goes to the node with the
-    /// fewest repositories.
-    pub(crate) fn next_backup_location(
-        &self,
-        name: &str,
-        volume: &VolumeRecord,
-    ) -> Option<RepositoryLocation> {
-        self.choose_backup_location(self.configured_backup_location(name), volume)
     }
 
     /// Whether the cluster may choose this node for backups now.
@@ -210,6 +199,21 @@ impl State {
             .filter(|(_, repository)| repository.newest.is_some() && !is_on_own_node(repository))
             .max_by_key(|(_, repository)| repository.at_ms())?;
         newest.node()
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Where the next backup goes. If the project has a bucket or a folder, the backup goes there.
+    /// Otherwise it goes to the same node as last time, because then only changes are sent. If
+    /// that node is full, it goes to the next node. The first backup goes to the node with the
+    /// fewest repositories.
+    pub(crate) fn next_backup_location(
+        &self,
+        name: &str,
+        volume: &VolumeRecord,
+    ) -> Option<RepositoryLocation> {
+        self.choose_backup_location(self.configured_backup_location(name), volume)
     }
 }
 

@@ -36,6 +36,7 @@ pub(super) enum BackupCause {
     Change,
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// All repositories, by their numbers.
     pub fn repositories(&self) -> impl Iterator<Item = (u64, &Repository)> {

@@ -19,6 +19,7 @@ use disco_model::{
     },
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Requests a backup of the volume `name` and of the other volumes in its group, so that a
     /// database and the files that it refers to are saved at about the same time. The leader then

@@ -14,6 +14,7 @@ use disco_model::{
     volumes::copies::{BackupRecord, Repository},
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Records that `backup` has been stored in the repository `number`. Then deletes the older
     /// backups and repositories that are no longer needed.

@@ -49,6 +49,7 @@ impl LossRecovery {
     }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     pub fn is_lost(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|node| node.state == NodeState::Lost)
@@ -329,24 +330,6 @@ impl State {
         }
     }
 
-    /// Returns a problem for each volume that `on_loss` has restored, until a user acknowledges
-    /// that the writes since its backup are missing. The problem names the old volume, if that is
-    /// still in the trash.
-    pub(crate) fn dropped_writes(&self) -> impl Iterator<Item = Problem> {
-        self.volumes().filter_map(|(name, volume)| {
-            let DroppedWrites { backup_age_ms: copy_age_ms, volume: number } = volume.dropped?;
-            let old_volume = self
-                .trashed_volume(number)
-                .ok()
-                .map(|old_volume| format!("{}.{number}", old_volume.name));
-            Some(Problem::VolumeWritesDropped {
-                volume: name.into(),
-                copy_age_ms,
-                newer: old_volume,
-            })
-        })
-    }
-
     /// Cancels each automatic restore (`on_loss`) whose conditions no longer hold, for example
     /// because the lost node is back.
     pub(in crate::logic::state) fn cancel_obsolete_loss_recoveries(&mut self) {
@@ -403,5 +386,26 @@ impl State {
             return Some("there are too many volumes in the trash");
         }
         None
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns a problem for each volume that `on_loss` has restored, until a user acknowledges
+    /// that the writes since its backup are missing. The problem names the old volume, if that is
+    /// still in the trash.
+    pub(crate) fn dropped_writes(&self) -> impl Iterator<Item = Problem> {
+        self.volumes().filter_map(|(name, volume)| {
+            let DroppedWrites { backup_age_ms: copy_age_ms, volume: number } = volume.dropped?;
+            let old_volume = self
+                .trashed_volume(number)
+                .ok()
+                .map(|old_volume| format!("{}.{number}", old_volume.name));
+            Some(Problem::VolumeWritesDropped {
+                volume: name.into(),
+                copy_age_ms,
+                newer: old_volume,
+            })
+        })
     }
 }

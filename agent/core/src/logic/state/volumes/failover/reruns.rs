@@ -28,6 +28,7 @@ use disco_model::services::{
 /// recovers, and nobody is there to try again.
 const ATTEMPTS_MAX: u32 = 5;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Records when a task of the service `name` has finished its work, so that a failover to an
     /// older backup can repeat that work. For a job, this also completes a pending repetition. A

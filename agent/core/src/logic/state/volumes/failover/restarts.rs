@@ -36,6 +36,7 @@ fn direct_dependencies_among(service: &ServiceRecord, candidates: &[&str]) -> Ve
         .collect()
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Records when an update of the service `name` completed, if it brought a new program or was
     /// the restart after a failover. The new tasks may have migrated a database at any time until

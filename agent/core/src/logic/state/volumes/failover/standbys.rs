@@ -44,6 +44,7 @@ use disco_model::{
     },
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Each standby, with the number of the volume for which it stands by.
     pub fn standbys(&self) -> impl Iterator<Item = (u64, &StandbyVolume)> {
@@ -69,92 +70,6 @@ impl State {
         elsewhere
             .filter_map(|(number, repository)| Some((number, repository.current()?)))
             .max_by_key(|(_, backup)| backup.at_ms)
-    }
-
-    /// Returns the backup that this standby must unpack next, and the number of its repository. A
-    /// standby keeps a volume's newest backup unpacked on the node that would take over. Returns
-    /// `None` if there is no backup, or if the standby already has that backup and all images.
-    pub fn backup_to_unpack(&self, standby: &StandbyVolume) -> Option<(u64, &BackupRecord)> {
-        let (repository, backup) = self.backup_for_loss(self.volume(&standby.name)?)?;
-        let is_ready =
-            standby.snapshot.as_ref() == Some(&backup.snapshot) && !self.lacks_image(standby);
-        (!is_ready).then_some((repository, backup))
-    }
-
-    /// Whether the standby's node has yet to download an image that a failover of its volume would
-    /// need.
-    fn lacks_image(&self, standby: &StandbyVolume) -> bool {
-        let fetched = standby.images.as_deref().unwrap_or_default();
-        self.all_members_support(levels::STACK_FAILOVER)
-            && self
-                .failover_containers(&standby.name)
-                .flat_map(|(_, container)| container.digests())
-                .any(|digest| !fetched.contains(&digest))
-    }
-
-    /// Returns the containers that must start after a failover of this volume, each with the name
-    /// of its service.
-    pub(crate) fn failover_containers<'a>(
-        &'a self,
-        volume: &'a str,
-    ) -> impl Iterator<Item = (&'a str, &'a ContainerSpec)> {
-        self.users_of_volume(volume).filter_map(|name| Some((name, self.failover_container(name)?)))
-    }
-
-    /// Returns the container that the service `name` must start after a failover. Returns `None` if
-    /// the service is not meant to be running, so that its missing image cannot block the failover.
-    fn failover_container<'a>(&'a self, name: &'a str) -> Option<&'a ContainerSpec> {
-        let service = &self.services[name];
-        let task = self.tasks_of(name).find(|task| task.should_run);
-        let is_stopped = service.manual_stop.is_some() || self.desired_replicas(service) == 0;
-        let has_finished = task.is_some_and(|task| task.last_report.state.ended());
-        let is_scheduled = service.spec().schedule.is_some();
-        let is_one_off_run = service_of_one_off(name).is_some();
-        if is_stopped || has_finished || is_scheduled || is_one_off_run {
-            return None;
-        }
-
-        let spec = match service.rollout {
-            // The image of a failed update may not exist at all, so use the version that has run.
-            Rollout::Stopped(_) => self.spec_of(task.filter(|task| task.has_run())?)?,
-            Rollout::InProgress | Rollout::Done => service.spec(),
-        };
-        spec.container.as_deref()
-    }
-
-    /// Returns the services whose images this node keeps, so that it can start them quickly after a
-    /// failover.
-    ///
-    /// These are the services that mount a volume with a standby on this node, and the stateless
-    /// services of the same project that depend on such a volume.
-    pub fn standby_services(&self, node: &NodeRecord) -> Vec<&ServiceRecord> {
-        // While a standby moves, `standby.node` is its new node, and `standby.active().node` is the
-        // old one, which a failover would still use. Both nodes need the images.
-        let standbys_here = self
-            .standbys()
-            .filter(|(_, standby)| [standby.node, standby.active().node].contains(&node.id));
-        let volumes: Vec<&str> = standbys_here.map(|(_, standby)| standby.name.as_str()).collect();
-        // A volunteer's node is a machine that an outsider contributes, and is not trusted.
-        if volumes.is_empty() || node.is_volunteer() {
-            return Vec::new();
-        }
-
-        let is_needed = |service: &&ServiceRecord| {
-            let spec = service.spec();
-            if spec.stateful_mounts().next().is_some() {
-                return spec.stateful_mounts().any(|name| volumes.contains(&name));
-            }
-            let project = ProjectName::from_full_name(&service.name);
-            let has_required_labels_and_cpu = self.suits(node, spec);
-            has_required_labels_and_cpu
-                && volumes
-                    .iter()
-                    .any(|name| project.owns(name) && self.depends_on_volume(service, name))
-        };
-        // Leave out the temporary services that run a one-off command.
-        let declared =
-            self.services.values().filter(|service| service_of_one_off(&service.name).is_none());
-        declared.filter(is_needed).collect()
     }
 
     /// Makes `node` the standby of the volume `name`, and of the volumes that services use with it.
@@ -329,29 +244,6 @@ impl State {
         needless.into_iter().for_each(|volume| self.end_standby(volume));
     }
 
-    /// Moves all standbys (unpacked backups that are ready to take over) to the trash, and keeps
-    /// their data. Called after the cluster was recovered from the loss of most managers. A standby
-    /// may have taken over through log entries that only the lost managers had, and then has the
-    /// newest data.
-    pub(in crate::logic::state) fn recover_standbys(&mut self) {
-        let volumes: Vec<u64> = self.standbys().map(|(volume, _)| volume).collect();
-        let standbys: Vec<_> =
-            volumes.into_iter().flat_map(|volume| self.take_standbys(volume)).collect();
-
-        for standby in standbys {
-            let folder = self.trash_entry_for_standby(standby);
-            let message = format!(
-                "the cluster was recovered; if {}.{} had taken over, it has newer data",
-                folder.name, folder.record.number
-            );
-            self.event("volume.not_restored", &folder.name, &message);
-            self.volumes
-                .get_or_insert_default()
-                .trashed
-                .insert(folder.record.number, TrashedVolume { never_expires: true, ..folder });
-        }
-    }
-
     fn end_standby(&mut self, volume: u64) {
         for standby in self.take_standbys(volume) {
             self.delete_standby(standby);
@@ -389,5 +281,117 @@ impl State {
             ..VolumeRecord::new(standby.node, self.stamp_ms, standby.number)
         };
         TrashedVolume::new(standby.name, record, self.stamp_ms)
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns the backup that this standby must unpack next, and the number of its repository. A
+    /// standby keeps a volume's newest backup unpacked on the node that would take over. Returns
+    /// `None` if there is no backup, or if the standby already has that backup and all images.
+    pub fn backup_to_unpack(&self, standby: &StandbyVolume) -> Option<(u64, &BackupRecord)> {
+        let (repository, backup) = self.backup_for_loss(self.volume(&standby.name)?)?;
+        let is_ready =
+            standby.snapshot.as_ref() == Some(&backup.snapshot) && !self.lacks_image(standby);
+        (!is_ready).then_some((repository, backup))
+    }
+
+    /// Whether the standby's node has yet to download an image that a failover of its volume would
+    /// need.
+    fn lacks_image(&self, standby: &StandbyVolume) -> bool {
+        let fetched = standby.images.as_deref().unwrap_or_default();
+        self.all_members_support(levels::STACK_FAILOVER)
+            && self
+                .failover_containers(&standby.name)
+                .flat_map(|(_, container)| container.digests())
+                .any(|digest| !fetched.contains(&digest))
+    }
+
+    /// Returns the containers that must start after a failover of this volume, each with the name
+    /// of its service.
+    pub(crate) fn failover_containers<'a>(
+        &'a self,
+        volume: &'a str,
+    ) -> impl Iterator<Item = (&'a str, &'a ContainerSpec)> {
+        self.users_of_volume(volume).filter_map(|name| Some((name, self.failover_container(name)?)))
+    }
+
+    /// Returns the container that the service `name` must start after a failover. Returns `None` if
+    /// the service is not meant to be running, so that its missing image cannot block the failover.
+    fn failover_container<'a>(&'a self, name: &'a str) -> Option<&'a ContainerSpec> {
+        let service = &self.services[name];
+        let task = self.tasks_of(name).find(|task| task.should_run);
+        let is_stopped = service.manual_stop.is_some() || self.desired_replicas(service) == 0;
+        let has_finished = task.is_some_and(|task| task.last_report.state.ended());
+        let is_scheduled = service.spec().schedule.is_some();
+        let is_one_off_run = service_of_one_off(name).is_some();
+        if is_stopped || has_finished || is_scheduled || is_one_off_run {
+            return None;
+        }
+
+        let spec = match service.rollout {
+            // The image of a failed update may not exist at all, so use the version that has run.
+            Rollout::Stopped(_) => self.spec_of(task.filter(|task| task.has_run())?)?,
+            Rollout::InProgress | Rollout::Done => service.spec(),
+        };
+        spec.container.as_deref()
+    }
+
+    /// Returns the services whose images this node keeps, so that it can start them quickly after a
+    /// failover.
+    ///
+    /// These are the services that mount a volume with a standby on this node, and the stateless
+    /// services of the same project that depend on such a volume.
+    pub fn standby_services(&self, node: &NodeRecord) -> Vec<&ServiceRecord> {
+        // While a standby moves, `standby.node` is its new node, and `standby.active().node` is the
+        // old one, which a failover would still use. Both nodes need the images.
+        let standbys_here = self
+            .standbys()
+            .filter(|(_, standby)| [standby.node, standby.active().node].contains(&node.id));
+        let volumes: Vec<&str> = standbys_here.map(|(_, standby)| standby.name.as_str()).collect();
+        // A volunteer's node is a machine that an outsider contributes, and is not trusted.
+        if volumes.is_empty() || node.is_volunteer() {
+            return Vec::new();
+        }
+
+        let is_needed = |service: &&ServiceRecord| {
+            let spec = service.spec();
+            if spec.stateful_mounts().next().is_some() {
+                return spec.stateful_mounts().any(|name| volumes.contains(&name));
+            }
+            let project = ProjectName::from_full_name(&service.name);
+            let has_required_labels_and_cpu = self.suits(node, spec);
+            has_required_labels_and_cpu
+                && volumes
+                    .iter()
+                    .any(|name| project.owns(name) && self.depends_on_volume(service, name))
+        };
+        // Leave out the temporary services that run a one-off command.
+        let declared =
+            self.services.values().filter(|service| service_of_one_off(&service.name).is_none());
+        declared.filter(is_needed).collect()
+    }
+
+    /// Moves all standbys (unpacked backups that are ready to take over) to the trash, and keeps
+    /// their data. Called after the cluster was recovered from the loss of most managers. A standby
+    /// may have taken over through log entries that only the lost managers had, and then has the
+    /// newest data.
+    pub(in crate::logic::state) fn recover_standbys(&mut self) {
+        let volumes: Vec<u64> = self.standbys().map(|(volume, _)| volume).collect();
+        let standbys: Vec<_> =
+            volumes.into_iter().flat_map(|volume| self.take_standbys(volume)).collect();
+
+        for standby in standbys {
+            let folder = self.trash_entry_for_standby(standby);
+            let message = format!(
+                "the cluster was recovered; if {}.{} had taken over, it has newer data",
+                folder.name, folder.record.number
+            );
+            self.event("volume.not_restored", &folder.name, &message);
+            self.volumes
+                .get_or_insert_default()
+                .trashed
+                .insert(folder.record.number, TrashedVolume { never_expires: true, ..folder });
+        }
     }
 }

@@ -20,6 +20,7 @@ use disco_model::{
     },
 };
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Returns the value of `TaskOrder::notes_imports`. The tasks of `disco run`, of migrations and
     /// of schedules are meant to end, so their end says nothing about an import.
@@ -40,6 +41,24 @@ impl State {
         spec.stateful_mounts().filter_map(ended).collect()
     }
 
+    /// Returns a problem for each volume with an unfinished import.
+    pub(crate) fn unfinished_imports(&self) -> impl Iterator<Item = Problem> {
+        self.volumes().filter_map(|(name, volume)| {
+            let import = volume.first_import.as_ref().filter(|import| import.is_unfinished())?;
+            let node = self.nodes.get(&volume.node);
+            Some(Problem::ImportUnfinished {
+                volume: name.into(),
+                node: node.map_or("its node", |node| node.name.as_str()).into(),
+                service: import.service.clone(),
+                task: format!("{}.{}", import.service, import.task.0),
+                is_deployed: self.services.contains_key(&import.service),
+            })
+        })
+    }
+}
+
+/// Frozen: replaying the log can call these methods.
+impl State {
     /// Records how the imports of a task on `node` have changed between two of its reports.
     ///
     /// An ended task repeats its last report, also after another task has imported into the same
@@ -79,21 +98,6 @@ impl State {
         // The tasks that have met the import have failed for good, so let new ones replace them.
         self.stop_users_if(name, |task| task.last_report.state == TaskState::Failed);
         Some(CommandOutcome::Done)
-    }
-
-    /// Returns a problem for each volume with an unfinished import.
-    pub(crate) fn unfinished_imports(&self) -> impl Iterator<Item = Problem> {
-        self.volumes().filter_map(|(name, volume)| {
-            let import = volume.first_import.as_ref().filter(|import| import.is_unfinished())?;
-            let node = self.nodes.get(&volume.node);
-            Some(Problem::ImportUnfinished {
-                volume: name.into(),
-                node: node.map_or("its node", |node| node.name.as_str()).into(),
-                service: import.service.clone(),
-                task: format!("{}.{}", import.service, import.task.0),
-                is_deployed: self.services.contains_key(&import.service),
-            })
-        })
     }
 }
 

@@ -25,6 +25,7 @@ use disco_model::{
     volumes::first_start::{FIRST_CHECK_DELAY_MS_MAX, FirstStart},
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// The value of `VolumeRecord::is_new` for a volume that is created without data.
     pub(super) fn new_flag_if_supported(&self) -> Option<bool> {
@@ -44,47 +45,6 @@ impl State {
         }
         let written = spec.writable_mounts().into_iter().filter_map(|name| self.volume(name));
         written.filter(|volume| volume.is_new.is_some()).map(|volume| volume.number).collect()
-    }
-
-    /// Returns the `start_period` that the service's Compose file has. It comes from the version's
-    /// description of the service, because a further field in the spec would replace running tasks.
-    pub(in crate::logic::state) fn compose_start_period_ms(&self, service: &str) -> Option<u64> {
-        #[derive(serde::Deserialize)]
-        struct Description {
-            start_period_ms: Option<u64>,
-        }
-        let project = ProjectName::from_full_name(service);
-        let version = self.script_of(&project)?.deployed()?;
-        let json = version.description_of(&project.short_name(service))?;
-        serde_json::from_str::<Description>(json).ok()?.start_period_ms
-    }
-
-    /// Whether another service waits for this service to be healthy.
-    pub(in crate::logic::state) fn is_health_awaited(&self, service: &str) -> bool {
-        let mut conditions =
-            self.services.values().filter_map(|other| other.spec().after.as_ref()?.get(service));
-        conditions.any(|it| matches!(it, WaitCondition::Healthy | WaitCondition::HealthyOrFailed))
-    }
-
-    /// Returns how much longer the service may take to get ready, because its first health check is
-    /// delayed. That happens while it initializes a new volume and another service waits for it to
-    /// be healthy.
-    ///
-    /// The delay is one interval of the check, up to a limit. The state does not know an interval
-    /// that comes from the image, so that counts as the limit.
-    pub(crate) fn first_check_delay_ms(&self, service: &ServiceRecord) -> u64 {
-        let health = service.spec().health.as_ref();
-        let check = health.and_then(|health| health.check.as_ref());
-        let is_delayed = matches!(check, None | Some(HealthCheck::Command(_)))
-            && self
-                .tasks_of(&service.name)
-                .any(|it| it.should_run && it.last_report.first_start.is_some())
-            && self.is_health_awaited(&service.name);
-        if !is_delayed {
-            return 0;
-        }
-        let every_ms = health.and_then(|health| health.every_ms);
-        every_ms.unwrap_or(u64::MAX).min(FIRST_CHECK_DELAY_MS_MAX)
     }
 
     /// Marks the volumes of the task `number` as no longer new, once the task runs and has finished
@@ -155,12 +115,6 @@ impl State {
             || self.tasks_of(service).filter(|task| task.should_run).any(is_failing)
     }
 
-    /// Returns a task of the service's newest version that is in its first start, and has written
-    /// to a new volume.
-    pub(crate) fn importing_task<'a>(&'a self, service: &'a str) -> Option<&'a TaskRecord> {
-        self.tasks_of(service).find(|task| self.may_be_importing(task))
-    }
-
     /// Whether replacing the service's tasks would interrupt a first start: its own, or that of a
     /// task which shares its network.
     pub(crate) fn restart_interrupts_first_start(&self, service: &str) -> bool {
@@ -224,6 +178,56 @@ impl State {
             && task.should_run
             && self.is_alive(task)
             && self.services.get(&task.service).is_some_and(|it| it.version == task.version)
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns the `start_period` that the service's Compose file has. It comes from the version's
+    /// description of the service, because a further field in the spec would replace running tasks.
+    pub(in crate::logic::state) fn compose_start_period_ms(&self, service: &str) -> Option<u64> {
+        #[derive(serde::Deserialize)]
+        struct Description {
+            start_period_ms: Option<u64>,
+        }
+        let project = ProjectName::from_full_name(service);
+        let version = self.script_of(&project)?.deployed()?;
+        let json = version.description_of(&project.short_name(service))?;
+        serde_json::from_str::<Description>(json).ok()?.start_period_ms
+    }
+
+    /// Whether another service waits for this service to be healthy.
+    pub(in crate::logic::state) fn is_health_awaited(&self, service: &str) -> bool {
+        let mut conditions =
+            self.services.values().filter_map(|other| other.spec().after.as_ref()?.get(service));
+        conditions.any(|it| matches!(it, WaitCondition::Healthy | WaitCondition::HealthyOrFailed))
+    }
+
+    /// Returns how much longer the service may take to get ready, because its first health check is
+    /// delayed. That happens while it initializes a new volume and another service waits for it to
+    /// be healthy.
+    ///
+    /// The delay is one interval of the check, up to a limit. The state does not know an interval
+    /// that comes from the image, so that counts as the limit.
+    pub(crate) fn first_check_delay_ms(&self, service: &ServiceRecord) -> u64 {
+        let health = service.spec().health.as_ref();
+        let check = health.and_then(|health| health.check.as_ref());
+        let is_delayed = matches!(check, None | Some(HealthCheck::Command(_)))
+            && self
+                .tasks_of(&service.name)
+                .any(|it| it.should_run && it.last_report.first_start.is_some())
+            && self.is_health_awaited(&service.name);
+        if !is_delayed {
+            return 0;
+        }
+        let every_ms = health.and_then(|health| health.every_ms);
+        every_ms.unwrap_or(u64::MAX).min(FIRST_CHECK_DELAY_MS_MAX)
+    }
+
+    /// Returns a task of the service's newest version that is in its first start, and has written
+    /// to a new volume.
+    pub(crate) fn importing_task<'a>(&'a self, service: &'a str) -> Option<&'a TaskRecord> {
+        self.tasks_of(service).find(|task| self.may_be_importing(task))
     }
 }
 

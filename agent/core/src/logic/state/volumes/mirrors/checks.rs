@@ -9,6 +9,7 @@ use disco_model::{
     volumes::{first_start::import::ImportStage, mirror_support::check_support},
 };
 
+/// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Checks that a project's new configuration, `declaration`, does not resize a volume whose
     /// data has yet to be compared with its mirror. A bug in an old release may have damaged the
@@ -43,23 +44,6 @@ impl State {
         Ok(())
     }
 
-    /// Checks that the node of the volume `number` can begin to mirror it now.
-    ///
-    /// # Errors
-    /// Returns the reason, for example that the volume is moving or the node does not support
-    /// mirrors.
-    pub(crate) fn check_can_start_mirroring(&self, number: u64) -> Result<(), String> {
-        let (name, volume) = self.volume_by_number(number).ok_or("it was removed")?;
-        if self.moving().is_some_and(|moving| moving.has(name)) {
-            return Err("the volume is being moved to another node".into());
-        }
-        // Beginning a mirror restarts the volume's tasks.
-        if volume.first_import.as_ref().is_some_and(|it| it.stage == ImportStage::Running) {
-            return Err("the volume's first import must finish first".into());
-        }
-        check_support(self.nodes.get(&volume.node).ok_or("its node was removed")?)
-    }
-
     /// Checks that the node's disk can hold `bytes` more, beside the declared sizes of its volumes
     /// and mirrors. `is_included_in_bytes` gets the name of such a volume, and returns true if
     /// `bytes` already includes its size.
@@ -81,6 +65,26 @@ impl State {
             return Err(format!("the disk of {} lacks {}", node.name, size(missing_bytes)));
         }
         Ok(())
+    }
+}
+
+/// Frozen: replaying the log can call these methods.
+impl State {
+    /// Checks that the node of the volume `number` can begin to mirror it now.
+    ///
+    /// # Errors
+    /// Returns the reason, for example that the volume is moving or the node does not support
+    /// mirrors.
+    pub(crate) fn check_can_start_mirroring(&self, number: u64) -> Result<(), String> {
+        let (name, volume) = self.volume_by_number(number).ok_or("it was removed")?;
+        if self.moving().is_some_and(|moving| moving.has(name)) {
+            return Err("the volume is being moved to another node".into());
+        }
+        // Beginning a mirror restarts the volume's tasks.
+        if volume.first_import.as_ref().is_some_and(|it| it.stage == ImportStage::Running) {
+            return Err("the volume's first import must finish first".into());
+        }
+        check_support(self.nodes.get(&volume.node).ok_or("its node was removed")?)
     }
 
     /// Checks that no service of the declaration mixes volumes with and without a mirror. After a

@@ -17,6 +17,7 @@ use disco_model::{
     },
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Brings the mirror records in line with the declarations, the volumes and the nodes: updates
     /// or ends existing mirrors, and begins those that are newly declared.
@@ -228,7 +229,10 @@ impl State {
             record.comparison = Some(MirrorComparison::default());
         }
     }
+}
 
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Marks the roles of all mirrors as uncertain, after the cluster was recovered from the loss
     /// of most managers. Log entries that only those managers had may have swapped the roles. Each
     /// record's `generation` advances by `jump`, past any number that such entries used.

@@ -20,6 +20,7 @@ use disco_model::{
     },
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the mirror record of each volume that has one, with the volume's number.
     pub fn mirrors(&self) -> impl Iterator<Item = (u64, &MirrorRecord)> {
@@ -35,10 +36,6 @@ impl State {
     pub fn mirror(&self, number: u64) -> Option<&MirrorRecord> {
         let record = self.mirror_record(number);
         record.filter(|record| !matches!(record.stage, MirrorStage::Off | MirrorStage::Postponed))
-    }
-
-    pub(crate) fn is_mirror_postponed(&self, number: u64) -> bool {
-        self.mirror_record(number).is_some_and(|record| record.stage == MirrorStage::Postponed)
     }
 
     /// Returns the volume with this number. It may be in the trash, unless its data is being
@@ -59,31 +56,11 @@ impl State {
         self.numbers_used_with(number, |other| self.mirror(other).is_some())
     }
 
-    /// The numbers of this volume and of those whose postponed mirrors begin together with its own.
-    pub(crate) fn postponed_with(&self, number: u64) -> Vec<u64> {
-        self.numbers_used_with(number, |other| self.is_mirror_postponed(other))
-    }
-
     /// Whether a comparison has found that this volume, or one that fails over together with it,
     /// differs from its mirror.
     pub(crate) fn mirror_differs(&self, number: u64) -> bool {
         let group = self.mirror_group_of(number).into_iter();
         group.filter_map(|number| self.mirror(number)).any(MirrorRecord::differs)
-    }
-
-    /// Whether the volume and its mirror have yet to be proved identical. A bug in release 88f832cc
-    /// may have damaged either file, so neither may be discarded until they are compared.
-    pub(crate) fn needs_mirror_comparison(&self, record: &MirrorRecord) -> bool {
-        record.mirror.is_some()
-            && (record.comparison.is_some() || !self.allows(levels::COMPARED_MIRRORS))
-    }
-
-    /// Whether the node has a mirror that is yet to be proved identical to its volume, and so may
-    /// be the only undamaged copy. A node that is already leaving does not count.
-    pub(super) fn has_uncompared_mirror(&self, node: NodeId) -> bool {
-        self.mirrors()
-            .any(|(_, record)| record.mirror == Some(node) && self.needs_mirror_comparison(record))
-            && self.nodes.get(&node).is_some_and(|node| !self.is_leaving(node))
     }
 
     /// Returns a message that tells the user why the mirror of the volume `number` cannot be
@@ -190,6 +167,33 @@ impl State {
                 "the volume and its mirror were not compared: the data of one replaces the other's",
             );
         }
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    pub(crate) fn is_mirror_postponed(&self, number: u64) -> bool {
+        self.mirror_record(number).is_some_and(|record| record.stage == MirrorStage::Postponed)
+    }
+
+    /// The numbers of this volume and of those whose postponed mirrors begin together with its own.
+    pub(crate) fn postponed_with(&self, number: u64) -> Vec<u64> {
+        self.numbers_used_with(number, |other| self.is_mirror_postponed(other))
+    }
+
+    /// Whether the volume and its mirror have yet to be proved identical. A bug in release 88f832cc
+    /// may have damaged either file, so neither may be discarded until they are compared.
+    pub(crate) fn needs_mirror_comparison(&self, record: &MirrorRecord) -> bool {
+        record.mirror.is_some()
+            && (record.comparison.is_some() || !self.allows(levels::COMPARED_MIRRORS))
+    }
+
+    /// Whether the node has a mirror that is yet to be proved identical to its volume, and so may
+    /// be the only undamaged copy. A node that is already leaving does not count.
+    pub(super) fn has_uncompared_mirror(&self, node: NodeId) -> bool {
+        self.mirrors()
+            .any(|(_, record)| record.mirror == Some(node) && self.needs_mirror_comparison(record))
+            && self.nodes.get(&node).is_some_and(|node| !self.is_leaving(node))
     }
 }
 

@@ -12,6 +12,7 @@ use disco_model::{
     },
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the numbers of the mirrored volumes among the volume `name` and those that services
     /// use with it.

@@ -14,6 +14,7 @@ use disco_model::{
 /// has seen.
 type VolumeAndGeneration = (u64, u64);
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Applies `change` to the mirrors of a whole `group` of volumes, or to none of them. Refuses
     /// if the change does not fit a mirror's state, or if a record's revision number (`generation`)

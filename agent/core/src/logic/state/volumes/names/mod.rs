@@ -29,6 +29,7 @@ use std::collections::BTreeMap;
 /// Maps declared names to the volumes that they stand for. All names are full names.
 type VolumeNames = BTreeMap<String, String>;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns the names in `declaration` that stand for a volume with another name: prefixed
     /// Compose names and, in a rollback, the former names of renamed volumes. `version` has

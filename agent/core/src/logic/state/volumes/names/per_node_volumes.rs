@@ -13,6 +13,7 @@ use disco_model::{
 };
 use std::{borrow::Cow, ops::Bound};
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns `spec` with the names of the volumes that it mounts on `node`.
     pub(crate) fn spec_on<'a>(&self, spec: &'a ServiceSpec, node: NodeId) -> Cow<'a, ServiceSpec> {
@@ -55,42 +56,6 @@ impl State {
             .flat_map(move |volumes| volumes.by_name.range::<str, _>(range))
             .take_while(move |(name, _)| per_node::covers(mount, name))
             .map(|(name, volume)| (name.as_str(), volume))
-    }
-
-    /// Returns a message if no task of the service can start on `node` now, because of one of the
-    /// volumes that it has there.
-    pub(crate) fn per_node_obstacle(
-        &self,
-        service: &str,
-        spec: &ServiceSpec,
-        node: NodeId,
-    ) -> Option<String> {
-        if !spec.has_per_node_volumes() {
-            return None;
-        }
-        if let Some(donor) = self.service_filling_volume_on(service, spec, Some(node)) {
-            return Some(format!("the files of {donor} must first move into their volume"));
-        }
-        let spec = self.spec_on(spec, node);
-        let mut new_volumes = 0;
-        for name in spec.stateful_mounts() {
-            match self.volume(name) {
-                None => new_volumes += 1,
-                Some(volume) if volume.node == node => {}
-                Some(_) => {
-                    return Some(format!(
-                        "its volume {name} is not on its node: `disco volume move` or `disco \
-                         volume restore {}` brings it there, and `disco volume rm` lets it begin \
-                         empty",
-                        shell::word(&name)
-                    ));
-                }
-            }
-        }
-        if new_volumes > 0 && self.volumes().count() + new_volumes > self.capacity().volumes {
-            return Some(self.too_many_volumes());
-        }
-        self.wait_for_volumes(&spec).map(|(_, message)| message)
     }
 
     /// Returns the node to which the per-node volume `name` belongs.
@@ -216,5 +181,44 @@ impl State {
             service.update_backups.iter_mut().flatten().for_each(|it| rename(&mut it.volume));
             service.changed_data.iter_mut().flat_map(|it| &mut it.volumes).for_each(rename);
         }
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns a message if no task of the service can start on `node` now, because of one of the
+    /// volumes that it has there.
+    pub(crate) fn per_node_obstacle(
+        &self,
+        service: &str,
+        spec: &ServiceSpec,
+        node: NodeId,
+    ) -> Option<String> {
+        if !spec.has_per_node_volumes() {
+            return None;
+        }
+        if let Some(donor) = self.service_filling_volume_on(service, spec, Some(node)) {
+            return Some(format!("the files of {donor} must first move into their volume"));
+        }
+        let spec = self.spec_on(spec, node);
+        let mut new_volumes = 0;
+        for name in spec.stateful_mounts() {
+            match self.volume(name) {
+                None => new_volumes += 1,
+                Some(volume) if volume.node == node => {}
+                Some(_) => {
+                    return Some(format!(
+                        "its volume {name} is not on its node: `disco volume move` or `disco \
+                         volume restore {}` brings it there, and `disco volume rm` lets it begin \
+                         empty",
+                        shell::word(&name)
+                    ));
+                }
+            }
+        }
+        if new_volumes > 0 && self.volumes().count() + new_volumes > self.capacity().volumes {
+            return Some(self.too_many_volumes());
+        }
+        self.wait_for_volumes(&spec).map(|(_, message)| message)
     }
 }

@@ -21,6 +21,7 @@ use disco_model::{
 /// A volume remembers this many of its names.
 const FORMER_NAMES_MAX: usize = 8;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Renames the volume `name` to `to`, and stops the tasks that use the old name. If another
     /// volume has the name `to`, `replace` must be set, and that volume goes into the trash.

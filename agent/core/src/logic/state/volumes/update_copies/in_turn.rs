@@ -22,6 +22,7 @@ pub(crate) enum TurnBackup {
     Running(u64),
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Decides what happens to the volumes of the mount `pattern`, like `buffer@*`, before a new
     /// image starts on them. Returns `None` if none of them has data.
@@ -94,16 +95,6 @@ impl State {
         matches!(self.outcome_of_request(name, since_ms), (UpdateBackupStep::Requested(_), _))
     }
 
-    /// Whether an update may still be waiting at `now_ms` for the backup of this per-node volume.
-    pub(crate) fn is_awaited_in_turn(&self, name: &str, now_ms: u64) -> bool {
-        let mut requests =
-            self.volume(name).into_iter().flat_map(|it| it.backups_in_turn.iter().flatten());
-        requests.any(|request| {
-            now_ms < request.since_ms + DEVICE_BACKUP_WAIT_MS
-                && self.is_backup_pending(name, request.since_ms)
-        })
-    }
-
     /// Requests a backup of the volume `name`, before its node gets this `version` of `service`.
     /// The request is recorded even if no backup is possible, so that the update goes on.
     pub(in crate::logic::state::volumes) fn back_up_in_turn(
@@ -125,5 +116,18 @@ impl State {
         requests.shrink_to_fit();
         self.request_backup(name, None, BackupCause::Change);
         CommandOutcome::Done
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Whether an update may still be waiting at `now_ms` for the backup of this per-node volume.
+    pub(crate) fn is_awaited_in_turn(&self, name: &str, now_ms: u64) -> bool {
+        let mut requests =
+            self.volume(name).into_iter().flat_map(|it| it.backups_in_turn.iter().flatten());
+        requests.any(|request| {
+            now_ms < request.since_ms + DEVICE_BACKUP_WAIT_MS
+                && self.is_backup_pending(name, request.since_ms)
+        })
     }
 }

@@ -19,6 +19,7 @@ use disco_model::{
     volumes::update_copy::{LastPass, UpdateBackup, UpdateBackupStep},
 };
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Returns how the last pass over `volume` begins, when the service `name` gets `spec`.
     pub(super) fn initial_last_pass(
@@ -182,7 +183,10 @@ impl State {
     pub fn is_in_last_pass(&self, volume: &str) -> bool {
         self.update_backups().any(|backup| backup.is_in_last_pass() && backup.volume == volume)
     }
+}
 
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Whether a last pass over the volume is running, or begins as soon as an old task has ended.
     pub(crate) fn expects_last_pass(&self, volume: &str) -> bool {
         let is_due = |service: &ServiceRecord| {

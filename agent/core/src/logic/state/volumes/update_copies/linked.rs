@@ -29,6 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// How many services are remembered in a volume's `migrated_by`.
 const MIGRATING_SERVICES_MAX: usize = 32;
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Decides which volumes of other services are backed up before the migration of the service
     /// `name` runs with `spec`. `declaration` is the version that is being planned, if the state

@@ -90,6 +90,7 @@ impl UpdateBackupPlan {
     }
 }
 
+/// Frozen: replaying the log can call these methods.
 impl State {
     /// Decides which volumes are backed up before the service `name` is updated to `spec`. A new
     /// image may migrate the data, so this concerns each writable volume on which the image has not
@@ -432,26 +433,6 @@ impl State {
         self.services.values_mut().flat_map(|service| service.update_backups.iter_mut().flatten())
     }
 
-    /// The volumes for whose backups an update waits.
-    pub fn awaited_volumes(&self) -> BTreeSet<&str> {
-        let awaited = self.update_backups().filter(|it| it.is_awaited() || it.is_in_last_pass());
-        awaited.map(|backup| backup.volume.as_str()).collect()
-    }
-
-    /// If an update waits for this backup only for a limited time, returns when the wait began, and
-    /// how long it may last.
-    pub(crate) fn limited_wait_ms(&self, backup: &UpdateBackup) -> Option<(u64, u64)> {
-        let is_on_device = self.volume(&backup.volume).is_some_and(|it| self.is_on_device(it));
-        let limit_ms = if backup.is_in_last_pass() {
-            self.volume_backup_options(&backup.volume).pause_ms
-        } else if backup.is_linked.is_some() {
-            LINKED_BACKUP_WAIT_MS
-        } else {
-            DEVICE_BACKUP_WAIT_MS
-        };
-        Some((backup.limited_wait_since_ms(is_on_device)?, limit_ms))
-    }
-
     /// Lets the updates continue that have waited for a backup of `volume` since `since_ms`, and
     /// have reached their limit. The backup itself goes on, as an ordinary one.
     pub(super) fn stop_waiting_for_backup(
@@ -561,6 +542,29 @@ impl State {
             _ => "the volume or the place of its copies has changed meanwhile".into(),
         };
         (UpdateBackupStep::Failed(reason), None)
+    }
+}
+
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// The volumes for whose backups an update waits.
+    pub fn awaited_volumes(&self) -> BTreeSet<&str> {
+        let awaited = self.update_backups().filter(|it| it.is_awaited() || it.is_in_last_pass());
+        awaited.map(|backup| backup.volume.as_str()).collect()
+    }
+
+    /// If an update waits for this backup only for a limited time, returns when the wait began, and
+    /// how long it may last.
+    pub(crate) fn limited_wait_ms(&self, backup: &UpdateBackup) -> Option<(u64, u64)> {
+        let is_on_device = self.volume(&backup.volume).is_some_and(|it| self.is_on_device(it));
+        let limit_ms = if backup.is_in_last_pass() {
+            self.volume_backup_options(&backup.volume).pause_ms
+        } else if backup.is_linked.is_some() {
+            LINKED_BACKUP_WAIT_MS
+        } else {
+            DEVICE_BACKUP_WAIT_MS
+        };
+        Some((backup.limited_wait_since_ms(is_on_device)?, limit_ms))
     }
 }
 
