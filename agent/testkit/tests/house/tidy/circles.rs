@@ -285,7 +285,7 @@ fn read_tree<'a, 'b>(
 }
 
 /// Splits code into names, `::`, and single other characters.
-fn tokens(code: &str) -> Vec<&str> {
+pub(super) fn tokens(code: &str) -> Vec<&str> {
     let mut tokens = Vec::new();
     let mut rest = code.trim_start();
     while let Some(first) = rest.chars().next() {

@@ -5,6 +5,7 @@
 
 mod borders;
 mod circles;
+mod frozen;
 
 use circles::Modules;
 use std::{
