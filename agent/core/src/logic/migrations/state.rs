@@ -46,10 +46,10 @@ impl State {
         }
     }
 
-    /// Called when the command kind `levels::DESCRIPTIONS` becomes allowed. Earlier releases did
-    /// not record which labels a token allows, so each worker is restricted to the labels that it
-    /// has now. Nodes with a manager's token are not restricted. They can get the cluster's keys,
-    /// so a restriction would not protect anything.
+    /// Called when the cluster reaches the feature level `levels::DESCRIPTIONS`. Earlier releases
+    /// did not record which labels a token allows, so each worker is restricted to the labels that
+    /// it has now. Nodes with a manager's token are not restricted. They can get the cluster's
+    /// keys, so a restriction would not protect anything.
     ///
     /// For 69c97c8.
     pub(in crate::logic) fn limit_labels(&mut self) {
