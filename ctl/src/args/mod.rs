@@ -262,10 +262,9 @@ impl PartialCommandLine {
             self.command_words.is_empty() && table::COMPOSE.iter().any(|it| it.long == flag.long);
         let parsed = if is_compose_flag { &mut self.compose_flags } else { &mut self.arguments };
 
-        // A flag may be repeated if its value's name ends with `...`, or if it has no value.
-        if flag.value.is_some_and(|name| name.ends_with("...")) {
-            parsed.lists.entry(flag.long).or_default().push(value);
-        } else if parsed.flags.insert(flag.long, value).is_some() && flag.value.is_some() {
+        let values = parsed.flags.entry(flag.long).or_default();
+        values.push(value);
+        if values.len() > 1 && !flag.repeats {
             return Err(Failure::error(format!("`{flag_text}` is given twice")));
         }
         Ok(())
@@ -350,34 +349,39 @@ fn take_rest(parsed: &mut ParsedArguments, parser: &mut lexopt::Parser) -> Resul
 /// on both, because some of Disco's flags also affect how Compose files are deployed.
 fn global(parsed: &ParsedArguments, compose_flags: &ParsedArguments) -> GlobalFlags {
     GlobalFlags {
-        dir: parsed.value("dir").or(compose_flags.value("project-directory")).map(PathBuf::from),
-        socket: parsed.value("socket").map(PathBuf::from),
-        discod: parsed.value("discod").map(PathBuf::from),
-        binaries: parsed.value("binaries").map(PathBuf::from),
-        project: parsed.value("project").map(str::to_owned),
-        local: parsed.switch("local"),
-        json: parsed.switch("json"),
-        verbose: parsed.switch("verbose"),
-        no_color: parsed.switch("no-color"),
+        dir: table::DIR
+            .read(parsed)
+            .or(table::PROJECT_DIRECTORY.read(compose_flags))
+            .map(PathBuf::from),
+        socket: table::SOCKET.read(parsed).map(PathBuf::from),
+        discod: table::DISCOD.read(parsed).map(PathBuf::from),
+        binaries: table::BINARIES.read(parsed).map(PathBuf::from),
+        project: table::PROJECT.read(parsed),
+        local: table::LOCAL.read(parsed),
+        json: table::JSON.read(parsed),
+        verbose: table::VERBOSE.read(parsed),
+        no_color: table::NO_COLOR.read(parsed),
         compose: ComposeFlags {
             // Whether the command leaves alone the services that its Compose files do not list.
             // Compose-style commands set this later.
             spares_orphans: false,
             // What the project may have in common with the app's other environments, like staging.
-            shared: parsed.values("share").to_vec(),
-            adds_protection: parsed.switch("add-protection"),
+            shared: table::SHARE.read(parsed),
+            adds_protection: table::ADD_PROTECTION.read(parsed),
             // Paths to upload even though containers on this machine have written to them.
-            sent_files: parsed.values("send-files").to_vec(),
-            resets_options: parsed.switch("reset-options"),
-            files: compose_flags.values("file").to_vec(),
-            env_files: compose_flags.values("env-file").to_vec(),
-            name: compose_flags.value("project-name").map(str::to_owned),
+            sent_files: table::SEND_FILES.read(parsed),
+            resets_options: table::RESET_OPTIONS.read(parsed),
+            files: table::FILE.read(compose_flags),
+            env_files: table::ENV_FILE.read(compose_flags),
+            name: table::PROJECT_NAME.read(compose_flags),
             // Changes to make to each Compose file as it is read.
             adjustments: CommandOverrides {
-                profiles: [compose_flags, parsed].map(|parsed| parsed.values("profile")).concat(),
+                profiles: [compose_flags, parsed]
+                    .map(|parsed| table::PROFILE.read(parsed))
+                    .concat(),
                 variables: VariableFlags::new(
-                    parsed.values("send-var"),
-                    parsed.values("remove-var"),
+                    &table::SEND_VAR.read(parsed),
+                    &table::REMOVE_VAR.read(parsed),
                 ),
                 ..CommandOverrides::default()
             },

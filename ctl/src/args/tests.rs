@@ -42,6 +42,22 @@ fn global_flags_stand_before_or_after_the_command() {
 }
 
 #[test]
+fn the_help_shows_which_flags_may_be_repeated() {
+    for flag in table::commands().flat_map(|spec| spec.flags).chain(table::COMPOSE) {
+        assert_eq!(flag.repeats, flag.value.is_none_or(|it| it.ends_with("...")), "{}", flag.long);
+    }
+    assert!(read("status --stale --stale").is_ok());
+    assert_eq!(read("top --node a --node b"), Err(Failure::error("`--node` is given twice")));
+}
+
+#[test]
+fn rustfmt_has_not_indented_a_help_text() {
+    for spec in table::commands() {
+        assert!(!spec.about.contains("\n    "), "{}", spec.about);
+    }
+}
+
+#[test]
 fn an_unknown_word_is_named_with_the_most_similar_known_one() {
     let table = [
         ("stauts", "there is no command `stauts`", "did you mean `disco status`?"),

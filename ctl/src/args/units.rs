@@ -39,6 +39,14 @@ impl Since {
     }
 }
 
+/// Parses the value of a flag like `--since`, if the flag was given.
+///
+/// # Errors
+/// The text is neither a duration nor a time.
+pub fn optional_time(text: Option<String>) -> Result<Option<Since>, Failure> {
+    text.as_deref().map(since).transpose()
+}
+
 /// # Errors
 /// The text is neither a duration nor a time.
 pub fn since(text: &str) -> Result<Since, Failure> {

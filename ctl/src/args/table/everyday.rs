@@ -3,11 +3,12 @@
 use super::{
     ADD_PROTECTION, Command, ComposeFiles, PROFILE, REMOVE_VAR, RESET_OPTIONS, SEND_FILES,
     SEND_VAR, SHARE, STALE, Spec, YES,
-    folder::{ENV_FILE, FILE, NO_WAIT, compose_files_in_arguments},
-    may_have, needs, switch, valued,
+    folder::{ENV_FILE, FILE, NO_WAIT},
 };
 use crate::{
-    args::spec::{Flag, Operand, ParsedArguments},
+    args::spec::{
+        Repeated, Switch, TypedOperand, Valued, command, many, needs, repeated, switch, valued,
+    },
     terminal::message::Failure,
 };
 use disco_model::base::signals;
@@ -111,6 +112,42 @@ impl UpArgs {
             && self.pull != Some(Pull::Always)
             && !(self.aborts || self.watches || self.rebuilds || self.renews_volumes)
     }
+
+    /// Refuses flags that contradict each other.
+    fn check(&self) -> Result<(), Failure> {
+        let conflicts = [
+            (self.no_build && self.rebuilds, "--no-build and --build"),
+            (self.no_build && self.watches, "--no-build and --watch"),
+            (self.no_recreate && self.recreates, "--no-recreate and --force-recreate"),
+            (self.no_recreate && self.renews_volumes, "--no-recreate and --renew-anon-volumes"),
+            (
+                self.no_recreate && self.exit_code_from.is_some(),
+                "--no-recreate and --exit-code-from",
+            ),
+            (self.no_recreate && self.aborts, "--no-recreate and --abort-on-container-exit"),
+        ];
+        if let Some((_, flags)) = conflicts.iter().find(|(are_given, _)| *are_given) {
+            return Err(Failure::error(format!("{flags} exclude each other")).hint("leave one out"));
+        }
+        self.docker.check(self.from_docker, "--from-docker")?;
+        if self.from_docker && !self.fits_a_move() {
+            return Err(Failure::error(
+                "--from-docker moves a whole stack as it runs, and then ends",
+            )
+            .hint(
+                "name no service, and leave out the flags that build, pull, renew, watch or \
+                       time out",
+            ));
+        }
+        let endings = [self.detach, self.watches, self.aborts || self.exit_code_from.is_some()];
+        if endings.into_iter().filter(|is_set| *is_set).count() > 1 {
+            return Err(Failure::error(
+                "--detach, --watch and waiting for a service's end exclude each other",
+            )
+            .hint("leave all but one out"));
+        }
+        Ok(())
+    }
 }
 
 /// The flags of a move from or to Docker.
@@ -121,6 +158,16 @@ pub struct DockerArgs {
     pub project: Option<String>,
     pub node: Option<String>,
     pub login: Option<String>,
+}
+
+impl DockerArgs {
+    /// Refuses these flags unless the command moves a stack, which `flag` requests.
+    fn check(&self, is_move: bool, flag: &str) -> Result<(), Failure> {
+        if !is_move && *self != DockerArgs::default() {
+            return Err(Failure::error(format!("the flags of a move need {flag}")));
+        }
+        Ok(())
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -167,37 +214,32 @@ pub enum Autostart {
     Now,
 }
 
-pub(super) const SERVICES: Operand = may_have("SERVICE...");
-const UP_YES: Flag = Flag {
-    help: "agree to the changes, and remove orphans unless you name services; this overrides no \
+pub(super) const SERVICES: TypedOperand<Vec<String>> = many("SERVICE...");
+const UP_YES: Switch = YES.help(
+    "agree to the changes, and remove orphans unless you name services; this overrides no \
            refusal, and no question that needs its own flag or answer",
-    ..YES
-};
-pub(super) const NO_DEPS: Flag = switch("no-deps", "leave out the services that it depends on");
-pub(super) const NODE: Flag = valued("node", "NODE", "only on this node, by name or id");
-pub(super) const NO_COLOR: Flag = switch("no-color", "no colours");
-pub(super) const QUIET_PULL: Flag =
+);
+pub(super) const NO_DEPS: Switch = switch("no-deps", "leave out the services that it depends on");
+pub(super) const NODE: Valued = valued("node", "NODE", "only on this node, by name or id");
+pub const NO_COLOR: Switch = switch("no-color", "no colours");
+pub(super) const QUIET_PULL: Switch =
     switch("quiet-pull", "has no effect: progress bars appear only on a terminal");
-const QUIET: Flag = Flag {
-    short: Some('q'),
-    ..switch("quiet", "has no effect; accepted for compatibility with Compose")
-};
-const TIMEOUT: Flag = Flag {
-    short: Some('t'),
-    ..valued("timeout", "SECONDS", "kill a task after this time, instead of its stop_grace_period")
-};
+const QUIET: Switch =
+    switch("quiet", "has no effect; accepted for compatibility with Compose").short('q');
+const TIMEOUT: Valued =
+    valued("timeout", "SECONDS", "kill a task after this time, instead of its stop_grace_period")
+        .short('t');
 const STATES: &[&str] = &["running", "exited", "restarting", "created"];
 
-fn seconds(w: &ParsedArguments, flag: &str) -> Result<Option<Duration>, Failure> {
-    let Some(text) = w.value(flag) else { return Ok(None) };
+fn seconds(text: Option<String>) -> Result<Option<Duration>, Failure> {
+    let Some(text) = text else { return Ok(None) };
     let wrong = |_| Failure::error(format!("`{text}` is not a number of seconds"));
     Ok(Some(Duration::from_secs(text.parse().map_err(wrong)?)))
 }
 
-/// The states that `ps` lists. Empty: all.
-fn states(w: &ParsedArguments) -> Result<Vec<String>, Failure> {
-    let mut states = w.values("status").to_vec();
-    for filter in w.values("filter") {
+/// Returns the states that `ps` lists: those of `--status`, and those of `--filter`. Empty: all.
+fn states(mut states: Vec<String>, filters: &[String]) -> Result<Vec<String>, Failure> {
+    for filter in filters {
         let Some(state) = filter.strip_prefix("status=").filter(|it| STATES.contains(it)) else {
             let failure = Failure::error(format!("there is no filter `{filter}`"));
             return Err(
@@ -209,119 +251,24 @@ fn states(w: &ParsedArguments) -> Result<Vec<String>, Failure> {
     Ok(states)
 }
 
-fn port(w: &ParsedArguments) -> Result<Command, Failure> {
-    let number = |text: &str| {
-        let wrong = || Failure::error(format!("`{text}` is not a number from 1 to 65535"));
-        text.parse::<u16>().ok().filter(|number| *number > 0).ok_or_else(wrong)
-    };
-    Ok(Command::Everyday(EverydayCommand::Port(PortArgs {
-        service: w.required(0),
-        port: number(&w.required(1))?,
-        protocol: w.value("protocol").unwrap_or("tcp").to_owned(),
-        index: number(w.value("index").unwrap_or("1"))?.into(),
-    })))
+fn positive_number(text: &str) -> Result<u16, Failure> {
+    let wrong = || Failure::error(format!("`{text}` is not a number from 1 to 65535"));
+    text.parse().ok().filter(|number| *number > 0).ok_or_else(wrong)
 }
 
-const ACCEPT: Flag = Flag {
-    choices: &[
-        "networks",
-        "services",
-        "variables",
-        "data",
-        "images",
-        "owners",
-        "overwrite",
-        "loss",
-    ],
-    ..valued(
-        "accept",
-        "WHAT...",
-        "move from or to Docker despite a reported difference of this kind",
-    )
-};
-const DOCKER_NODE: Flag =
+const ACCEPT: Repeated = repeated(
+    "accept",
+    "WHAT...",
+    "move from or to Docker despite a reported difference of this kind",
+)
+.choices(&["networks", "services", "variables", "data", "images", "owners", "overwrite", "loss"]);
+const DOCKER_NODE: Valued =
     valued("node", "NODE", "for a move from or to Docker: the node on Docker's machine");
-const SSH: Flag = valued(
+const SSH: Valued = valued(
     "ssh",
     "USER@HOST",
     "for a move from or to Docker: the SSH login for Docker's machine, if hosts.js has none",
 );
-
-/// Returns the value of [`NODE`].
-pub(super) fn node(words: &ParsedArguments) -> Option<String> {
-    words.value("node").map(str::to_owned)
-}
-
-/// Parses the flags for moving a stack from or to Docker. They are an error without `switch`, the
-/// flag that requests the move (`from-docker` or `to-docker`).
-fn docker_args(w: &ParsedArguments, switch: &str) -> Result<DockerArgs, Failure> {
-    let [project, node, login] =
-        ["docker-project", "node", "ssh"].map(|flag| w.value(flag).map(str::to_owned));
-    let [accepted, kept_paths] = ["accept", "keep-path"].map(|flag| w.values(flag).to_vec());
-    let args = DockerArgs { accepted, kept_paths, project, node, login };
-    if args != DockerArgs::default() && !w.switch(switch) {
-        return Err(Failure::error(format!("the flags of a move need --{switch}")));
-    }
-    Ok(args)
-}
-
-fn up(w: &ParsedArguments) -> Result<UpArgs, Failure> {
-    for (one, other) in [
-        ("no-build", "build"),
-        ("no-build", "watch"),
-        ("no-recreate", "force-recreate"),
-        ("no-recreate", "renew-anon-volumes"),
-        ("no-recreate", "exit-code-from"),
-        ("no-recreate", "abort-on-container-exit"),
-    ] {
-        if w.switch(one) && w.switch(other) {
-            let failure = Failure::error(format!("--{one} and --{other} exclude each other"));
-            return Err(failure.hint("leave one out"));
-        }
-    }
-    let up = UpArgs {
-        files: compose_files_in_arguments(w, None),
-        services: w.rest(0),
-        detach: w.switch("detach") || w.switch("wait"),
-        yes: w.switch("yes"),
-        no_deps: w.switch("no-deps"),
-        recreates: w.switch("force-recreate"),
-        renews_volumes: w.switch("renew-anon-volumes"),
-        rebuilds: w.switch("build"),
-        no_recreate: w.switch("no-recreate"),
-        no_build: w.switch("no-build"),
-        pull: match w.value("pull") {
-            Some("always") => Some(Pull::Always),
-            Some("missing") => Some(Pull::Missing),
-            Some("never") => Some(Pull::Never),
-            _ => None,
-        },
-        removes_orphans: w.switch("remove-orphans"),
-        scale: w.values("scale").iter().map(|word| count(word)).collect::<Result<_, _>>()?,
-        exit_code_from: w.value("exit-code-from").map(str::to_owned),
-        aborts: w.switch("abort-on-container-exit"),
-        timeout: seconds(w, "wait-timeout")?.filter(|time| !time.is_zero()),
-        watches: w.switch("watch"),
-        from_docker: w.switch("from-docker"),
-        docker: docker_args(w, "from-docker")?,
-    };
-    if up.from_docker && !up.fits_a_move() {
-        return Err(Failure::error("--from-docker moves a whole stack as it runs, and then ends")
-            .hint("name no service, and leave out the flags that build, pull, renew, watch or time out"));
-    }
-    if [up.detach, up.watches, up.aborts || up.exit_code_from.is_some()]
-        .iter()
-        .filter(|is_set| **is_set)
-        .count()
-        > 1
-    {
-        return Err(Failure::error(
-            "--detach, --watch and waiting for a service's end exclude each other",
-        )
-        .hint("leave all but one out"));
-    }
-    Ok(up)
-}
 
 /// Reads a word like `web=3`.
 pub(super) fn count(word: &str) -> Result<(String, u32), Failure> {
@@ -349,63 +296,60 @@ fn signal(text: &str) -> Result<u32, Failure> {
     })
 }
 
+#[rustfmt::skip]
 pub const SPECS: &[Spec] = &[
-    Spec {
-        words: &["up"],
-        operands: &[SERVICES],
-        flags: &[
-            Flag {
-                short: Some('d'),
-                ..switch("detach", "exit when the services run, instead of following their logs")
-            },
-            FILE,
-            ENV_FILE,
-            PROFILE,
-            SHARE,
-            ADD_PROTECTION,
-            SEND_FILES,
-            SEND_VAR,
-            REMOVE_VAR,
-            RESET_OPTIONS,
-            UP_YES,
-            switch("wait", "the same as --detach"),
-            valued("wait-timeout", "SECONDS", "fail if the services do not run by then; builds and questions do not count"),
-            NO_DEPS,
-            switch("force-recreate", "make new containers, even if nothing has changed"),
-            Flag {
-                short: Some('V'),
-                ..switch(
-                    "renew-anon-volumes",
-                    "make new containers with new anonymous volumes; the old ones go to the trash",
-                )
-            },
-            switch("no-recreate", "only add and start services; those that exist stay as they are"),
-            switch("no-build", "do not build; run the last built image, or else the service's `image`"),
-            Flag {
-                choices: &["always", "missing", "never"],
-                ..valued("pull", "WHEN", "when to look for newer images; overrides the pull_policy of each service")
-            },
-            valued("scale", "SERVICE=N...", "run N tasks of SERVICE, until the next `disco up`"),
-            valued(
+    command! {
+        words: ["up"],
+        operands: [services = SERVICES],
+        flags: [
+            detach = switch("detach", "exit when the services run, instead of following their logs")
+                .short('d'),
+            files = FILE,
+            env_files = ENV_FILE,
+            _ = PROFILE,
+            _ = SHARE,
+            _ = ADD_PROTECTION,
+            _ = SEND_FILES,
+            _ = SEND_VAR,
+            _ = REMOVE_VAR,
+            _ = RESET_OPTIONS,
+            yes = UP_YES,
+            wait = switch("wait", "the same as --detach"),
+            timeout = valued("wait-timeout", "SECONDS", "fail if the services do not run by then; builds and questions do not count"),
+            no_deps = NO_DEPS,
+            recreates = switch("force-recreate", "make new containers, even if nothing has changed"),
+            renews_volumes = switch(
+                "renew-anon-volumes",
+                "make new containers with new anonymous volumes; the old ones go to the trash",
+            ).short('V'),
+            no_recreate = switch("no-recreate", "only add and start services; those that exist stay as they are"),
+            no_build = switch("no-build", "do not build; run the last built image, or else the service's `image`"),
+            pull = valued(
+                "pull",
+                "WHEN",
+                "when to look for newer images; overrides the pull_policy of each service",
+            ).choices(&["always", "missing", "never"]),
+            scale = repeated("scale", "SERVICE=N...", "run N tasks of SERVICE, until the next `disco up`"),
+            exit_code_from = valued(
                 "exit-code-from",
                 "SERVICE",
                 "follow the logs until this service exits, stop all, and exit with its code",
             ),
-            switch("abort-on-container-exit", "like --exit-code-from, for whichever service exits first"),
-            Flag { short: Some('w'), ..switch("watch", "send each edit to the services") },
-            switch(
+            aborts = switch("abort-on-container-exit", "like --exit-code-from, for whichever service exits first"),
+            watches = switch("watch", "send each edit to the services").short('w'),
+            rebuilds = switch(
                 "build",
                 "build even if no source has changed, without the --build-arg of `disco build`",
             ),
-            switch("remove-orphans", "remove the services that the Compose file no longer has"),
-            switch("from-docker", "take the stack over from Docker, with its data and images"),
-            valued("docker-project", "NAME", "with --from-docker: the project's name in Docker, if that differs"),
-            valued("keep-path", "PATH...", "with --from-docker: keep mounting the server's files at this path, instead of uploading yours"),
-            ACCEPT,
-            DOCKER_NODE,
-            SSH,
-            QUIET_PULL,
-            NO_COLOR,
+            removes_orphans = switch("remove-orphans", "remove the services that the Compose file no longer has"),
+            from_docker = switch("from-docker", "take the stack over from Docker, with its data and images"),
+            project = valued("docker-project", "NAME", "with --from-docker: the project's name in Docker, if that differs"),
+            kept_paths = repeated("keep-path", "PATH...", "with --from-docker: keep mounting the server's files at this path, instead of uploading yours"),
+            accepted = ACCEPT,
+            node = DOCKER_NODE,
+            login = SSH,
+            _ = QUIET_PULL,
+            _ = NO_COLOR,
         ],
         summary: "run this folder's services, and start a node if needed",
         about: "If the current folder has only a Compose file or a Dockerfile, the command runs it on a node on this machine. For that,
@@ -416,260 +360,223 @@ cluster's machines, the command first creates that cluster unless it exists.
 losing data. If you name services, the other services stay as they are.
 
 On a terminal, `disco up` ends by following the logs. Ctrl-C leaves the services running.",
-        parse: |w| up(w).map(Command::Up),
-    },
-    Spec {
-        words: &["watch"],
-        operands: &[SERVICES],
-        flags: &[UP_YES],
-        summary: "the same as `up --watch`",
-        about: "",
-        parse: |w| {
-            Ok(Command::Up(UpArgs {
-                services: w.rest(0),
-                yes: w.switch("yes"),
-                watches: true,
-                ..UpArgs::default()
-            }))
+        parse: {
+            let docker = DockerArgs { accepted, kept_paths, project, node, login };
+            let up = UpArgs {
+                files: ComposeFiles::named(None, files, env_files),
+                services,
+                detach: detach || wait,
+                yes,
+                no_deps,
+                recreates,
+                renews_volumes,
+                rebuilds,
+                no_recreate,
+                no_build,
+                pull: match pull.as_deref() {
+                    Some("always") => Some(Pull::Always),
+                    Some("missing") => Some(Pull::Missing),
+                    Some("never") => Some(Pull::Never),
+                    _ => None,
+                },
+                removes_orphans,
+                scale: scale.iter().map(|word| count(word)).collect::<Result<_, _>>()?,
+                exit_code_from,
+                aborts,
+                timeout: seconds(timeout)?.filter(|time| !time.is_zero()),
+                watches,
+                from_docker,
+                docker,
+            };
+            up.check()?;
+            Ok(Command::Up(up))
         },
     },
-    Spec {
-        words: &["build"],
-        operands: &[SERVICES],
-        flags: &[
-            valued(
+    command! {
+        words: ["watch"],
+        operands: [services = SERVICES],
+        flags: [yes = UP_YES],
+        summary: "the same as `up --watch`",
+        parse: Ok(Command::Up(UpArgs { services, yes, watches: true, ..UpArgs::default() })),
+    },
+    command! {
+        words: ["build"],
+        operands: [services = SERVICES],
+        flags: [
+            arguments = repeated(
                 "build-arg",
                 "NAME=VALUE...",
                 "set an argument, until the next `build` or `up --build`",
             ),
-            switch("no-cache", "run each step again"),
-            switch("pull", "look for newer base images"),
-            QUIET,
-            YES,
+            no_cache = switch("no-cache", "run each step again"),
+            pull = switch("pull", "look for newer base images"),
+            _ = QUIET,
+            yes = YES,
         ],
         summary: "build images, which `disco up` then runs",
         about: "The built images are stored in the cluster. Running services keep their current images until you deploy again.",
-        parse: |w| {
-            let no_cache = w.switch("no-cache");
-            let pull = w.switch("pull");
-            let yes = w.switch("yes");
-            Ok(Command::Build(BuildArgs {
-                services: w.rest(0),
-                arguments: variables(w.values("build-arg")),
-                no_cache,
-                pull,
-                yes,
-            }))
+        parse: {
+            let arguments = variables(&arguments);
+            Ok(Command::Build(BuildArgs { services, arguments, no_cache, pull, yes }))
         },
     },
-    Spec {
-        words: &["config"],
-        operands: &[],
-        flags: &[
-            Flag { short: Some('q'), ..switch("quiet", "only check the files") },
-            Flag { choices: &["yaml", "json"], ..valued("format", "FORMAT", "default: yaml") },
-            switch("services", "print the names of the services"),
-            switch("volumes", "print the names of the volumes"),
-            switch("networks", "print the names of the networks"),
-            switch("images", "print the names of the images"),
-            switch("profiles", "print the names of the profiles"),
+    command! {
+        words: ["config"],
+        flags: [
+            quiet = switch("quiet", "only check the files").short('q'),
+            format = valued("format", "FORMAT", "default: yaml").choices(&["yaml", "json"]),
+            services = switch("services", "print the names of the services"),
+            volumes = switch("volumes", "print the names of the volumes"),
+            networks = switch("networks", "print the names of the networks"),
+            images = switch("images", "print the names of the images"),
+            profiles = switch("profiles", "print the names of the profiles"),
         ],
         summary: "check the Compose files, and print them as one",
         about: "The command needs no cluster. It replaces variables with their values, so the output may contain passwords.",
-        parse: |w| {
-            let section = ["services", "volumes", "networks"]
-                .into_iter()
-                .find(|section| w.switch(section))
-                .map(ConfigOutput::Names);
-            let others = [
-                ("quiet", ConfigOutput::Nothing),
-                ("images", ConfigOutput::Images),
-                ("profiles", ConfigOutput::Profiles),
+        parse: {
+            let outputs = [
+                (quiet, ConfigOutput::Nothing),
+                (images, ConfigOutput::Images),
+                (profiles, ConfigOutput::Profiles),
+                (services, ConfigOutput::Names("services")),
+                (volumes, ConfigOutput::Names("volumes")),
+                (networks, ConfigOutput::Names("networks")),
+                (format.as_deref() == Some("json"), ConfigOutput::Json),
             ];
-            let other = others.into_iter().find(|(flag, _)| w.switch(flag)).map(|(_, kind)| kind);
-            Ok(Command::Config(other.or(section).unwrap_or(if w.value("format") == Some("json") {
-                ConfigOutput::Json
-            } else {
-                ConfigOutput::Yaml
-            })))
+            let chosen = outputs.into_iter().find(|(is_asked, _)| *is_asked);
+            Ok(Command::Config(chosen.map_or(ConfigOutput::Yaml, |(_, output)| output)))
         },
     },
-    Spec {
-        words: &["rm"],
-        operands: &[SERVICES],
-        flags: &[
-            Flag { short: Some('f'), ..switch("force", "do not ask") },
-            Flag { short: Some('s'), ..switch("stop", "also remove running services") },
-            Flag {
-                short: Some('v'),
-                ..switch("volumes", "has no effect: only `disco down -v` removes volumes")
-            },
+    command! {
+        words: ["rm"],
+        operands: [services = SERVICES],
+        flags: [
+            yes = switch("force", "do not ask").short('f'),
+            stops = switch("stop", "also remove running services").short('s'),
+            _ = switch("volumes", "has no effect: only `disco down -v` removes volumes").short('v'),
         ],
         summary: "remove stopped and exited services",
-        about: "",
-        parse: |w| {
-            Ok(Command::Everyday(EverydayCommand::Rm {
-                services: w.rest(0),
-                stops: w.switch("stop"),
-                yes: w.switch("force"),
-            }))
-        },
+        parse: Ok(Command::Everyday(EverydayCommand::Rm { services, stops, yes })),
     },
-    Spec {
-        words: &["kill"],
-        operands: &[SERVICES],
-        flags: &[Flag { short: Some('s'), ..valued("signal", "SIGNAL", "default: KILL") }],
+    command! {
+        words: ["kill"],
+        operands: [services = SERVICES],
+        flags: [name = valued("signal", "SIGNAL", "default: KILL").short('s')],
         summary: "send a signal to services",
         about: "After the default signal, KILL, the services stay stopped. If a task exits because of another signal, the service's
 `restart` policy decides whether it starts again.",
-        parse: |w| {
-            Ok(Command::Everyday(EverydayCommand::Kill {
-                services: w.rest(0),
-                signal: signal(w.value("signal").unwrap_or("9"))?,
-            }))
+        parse: {
+            let signal = signal(name.as_deref().unwrap_or("9"))?;
+            Ok(Command::Everyday(EverydayCommand::Kill { services, signal }))
         },
     },
-    Spec {
-        words: &["autostart"],
-        operands: &[],
-        flags: &[switch("off", "no longer start the node at boot"), switch("now", "only start the node, as the unit does")],
+    command! {
+        words: ["autostart"],
+        flags: [
+            off = switch("off", "no longer start the node at boot"),
+            now = switch("now", "only start the node, as the unit does"),
+        ],
         summary: "start this machine's node at boot",
         about: "Use this command so that the services on this machine start again after a reboot. It installs a systemd unit.
 
 If you run it as root, the unit is a system unit. Otherwise it is a user unit, and the command also runs `loginctl enable-linger`,
 so that the node runs while you are not logged in.",
-        parse: |w| {
-            Ok(Command::Autostart(if w.switch("off") {
-                Autostart::Off
-            } else if w.switch("now") {
-                Autostart::Now
-            } else {
-                Autostart::On
-            }))
-        },
+        parse: Ok(Command::Autostart(match (off, now) {
+            (true, _) => Autostart::Off,
+            (false, true) => Autostart::Now,
+            (false, false) => Autostart::On,
+        })),
     },
-    Spec {
-        words: &["down"],
-        operands: &[SERVICES],
-        flags: &[
-            Flag {
-                short: Some('v'),
-                ..switch(
-                    "volumes",
-                    "also put the volumes of the Compose files into the trash; asks first",
-                )
-            },
-            YES,
-            TIMEOUT,
-            switch(
+    command! {
+        words: ["down"],
+        operands: [services = SERVICES],
+        flags: [
+            volumes = switch(
+                "volumes",
+                "also put the volumes of the Compose files into the trash; asks first",
+            ).short('v'),
+            yes = YES,
+            timeout = TIMEOUT,
+            orphans = switch(
                 "remove-orphans",
                 "with -f: also remove the services that are not in those files",
             ),
-            switch("to-docker", "move the stack back to Docker, with the data written since `up --from-docker`"),
-            ACCEPT,
-            DOCKER_NODE,
-            SSH,
+            to_docker = switch("to-docker", "move the stack back to Docker, with the data written since `up --from-docker`"),
+            accepted = ACCEPT,
+            node = DOCKER_NODE,
+            login = SSH,
         ],
         summary: "remove services, and keep their volumes",
         about: "The command deletes the services' containers, and with them all files that they have written outside of volumes. To keep
 those files, use `disco stop` instead. You are asked to confirm if a service does not come from this folder's Compose files.
 
 `disco up` brings the services back. The nodes keep running until you run `disco destroy`.",
-        parse: |w| {
-            let args = docker_args(w, "to-docker")?;
-            if w.switch("to-docker") {
-                if w.switch("volumes") || !w.rest(0).is_empty() {
-                    return Err(Failure::error("--to-docker moves a whole stack, and keeps all data")
-                        .hint("name no service, and leave out --volumes"));
-                }
-                let yes = w.switch("yes");
+        parse: {
+            let args = DockerArgs { accepted, node, login, ..DockerArgs::default() };
+            args.check(to_docker, "--to-docker")?;
+            if to_docker && (volumes || !services.is_empty()) {
+                return Err(Failure::error("--to-docker moves a whole stack, and keeps all data")
+                    .hint("name no service, and leave out --volumes"));
+            }
+            if to_docker {
                 return Ok(Command::Everyday(EverydayCommand::ToDocker { args, yes }));
             }
-            Ok(Command::Everyday(EverydayCommand::Down {
-                services: w.rest(0),
-                orphans: w.switch("remove-orphans"),
-                volumes: w.switch("volumes"),
-                timeout: seconds(w, "timeout")?,
-                yes: w.switch("yes"),
-            }))
+            let timeout = seconds(timeout)?;
+            let down = EverydayCommand::Down { services, orphans, volumes, timeout, yes };
+            Ok(Command::Everyday(down))
         },
     },
-    Spec {
-        words: &["ps"],
-        operands: &[SERVICES],
-        flags: &[
-            Flag { short: Some('q'), ..switch("quiet", "print only the ids of the tasks that have not stopped") },
-            Flag {
-                short: Some('a'),
-                ..switch("all", "with -q: also the stopped and exited tasks")
-            },
-            switch("services", "print only the names of the services"),
-            valued("filter", "status=STATE...", "the same as --status"),
-            Flag {
-                choices: STATES,
-                ..valued("status", "STATE...", "only tasks in this state")
-            },
-            Flag {
-                choices: &["table", "json"],
-                ..valued(
-                    "format",
-                    "FORMAT",
-                    "json: a line for each task, with the fields of Compose",
-                )
-            },
-            STALE,
+    command! {
+        words: ["ps"],
+        operands: [services = SERVICES],
+        flags: [
+            quiet = switch("quiet", "print only the ids of the tasks that have not stopped").short('q'),
+            all = switch("all", "with -q: also the stopped and exited tasks").short('a'),
+            names = switch("services", "print only the names of the services"),
+            filters = repeated("filter", "status=STATE...", "the same as --status"),
+            status = repeated("status", "STATE...", "only tasks in this state").choices(STATES),
+            format = valued(
+                "format",
+                "FORMAT",
+                "json: a line for each task, with the fields of Compose",
+            ).choices(&["table", "json"]),
+            stale = STALE,
         ],
         summary: "list the project's tasks, with their states and ports",
-        about: "",
-        parse: |w| {
-            let quiet = w.switch("quiet");
-            let stale = w.switch("stale");
-            let names = w.switch("services");
-            let lines = w.value("format") == Some("json");
-            Ok(Command::Everyday(EverydayCommand::Ps(PsArgs {
-                summarizes_devices: false,
-                services: w.rest(0),
-                quiet,
-                stale,
-                names,
-                lines,
-                all: w.switch("all"),
-                states: states(w)?,
-            })))
-        },
+        parse: Ok(Command::Everyday(EverydayCommand::Ps(PsArgs {
+            summarizes_devices: false,
+            services,
+            quiet,
+            stale,
+            names,
+            lines: format.as_deref() == Some("json"),
+            all,
+            states: states(status, &filters)?,
+        }))),
     },
-    Spec {
-        words: &["stop"],
-        operands: &[SERVICES],
-        flags: &[NO_WAIT, TIMEOUT],
+    command! {
+        words: ["stop"],
+        operands: [services = SERVICES],
+        flags: [wait = NO_WAIT, timeout = TIMEOUT],
         summary: "stop services, and keep all their files",
         about: "Each service stops before the services that it depends on. It stays stopped until you run `disco start`, `disco up` or
 `disco apply`.",
-        parse: |w| {
-            Ok(Command::Everyday(EverydayCommand::Stop {
-                timeout: seconds(w, "timeout")?,
-                services: w.rest(0),
-                wait: !w.switch("no-wait"),
-            }))
+        parse: {
+            let timeout = seconds(timeout)?;
+            Ok(Command::Everyday(EverydayCommand::Stop { timeout, services, wait }))
         },
     },
-    Spec {
-        words: &["start"],
-        operands: &[SERVICES],
-        flags: &[NO_WAIT],
+    command! {
+        words: ["start"],
+        operands: [services = SERVICES],
+        flags: [wait = NO_WAIT],
         summary: "start stopped services, and those that they depend on",
-        about: "",
-        parse: |w| {
-            Ok(Command::Everyday(EverydayCommand::Start {
-                services: w.rest(0),
-                wait: !w.switch("no-wait"),
-            }))
-        },
+        parse: Ok(Command::Everyday(EverydayCommand::Start { services, wait })),
     },
-    Spec {
-        words: &["restart"],
-        operands: &[SERVICES],
-        flags: &[NO_WAIT, TIMEOUT, NODE],
+    command! {
+        words: ["restart"],
+        operands: [services = SERVICES],
+        flags: [wait = NO_WAIT, timeout = TIMEOUT, node = NODE],
         summary: "restart services, a few tasks at a time",
         about: "The containers keep their files. If you have edited a file that a service mounts from your project folder, the command
 first sends the new version to the cluster. If it cannot, for example because the service has changed the same file, it warns and
@@ -681,42 +588,40 @@ Without SERVICE, the command leaves out jobs that run on a schedule, unless they
 SERVICE.
 
 With --node, only the tasks on that node restart, and no files are sent. Otherwise absent devices restart when they return.",
-        parse: |w| {
-            Ok(Command::Everyday(EverydayCommand::Restart {
-                node: node(w),
-                timeout: seconds(w, "timeout")?,
-                services: w.rest(0),
-                wait: !w.switch("no-wait"),
-            }))
+        parse: {
+            let timeout = seconds(timeout)?;
+            Ok(Command::Everyday(EverydayCommand::Restart { node, timeout, services, wait }))
         },
     },
-    Spec {
-        words: &["pull"],
-        operands: &[SERVICES],
-        flags: &[Flag { short: Some('q'), ..switch("quiet", "print only failures") }],
+    command! {
+        words: ["pull"],
+        operands: [services = SERVICES],
+        flags: [is_quiet = switch("quiet", "print only failures").short('q')],
         summary: "look for newer images, which `disco up` then runs",
         about: "The command looks up which image each tag, like `nginx:1`, points to now. Running services keep their current images
 until you deploy again. A node downloads an image only when it needs it.",
-        parse: |w| Ok(Command::Pull { services: w.rest(0), is_quiet: w.switch("quiet") }),
+        parse: Ok(Command::Pull { services, is_quiet }),
     },
-    Spec {
-        words: &["port"],
-        operands: &[needs("SERVICE"), needs("PORT")],
-        flags: &[
-            Flag { choices: &["tcp", "udp"], ..valued("protocol", "PROTOCOL", "default: tcp") },
-            valued("index", "N", "which of its tasks; default: 1"),
+    command! {
+        words: ["port"],
+        operands: [service = needs("SERVICE"), port = needs("PORT")],
+        flags: [
+            protocol = valued("protocol", "PROTOCOL", "default: tcp").choices(&["tcp", "udp"]),
+            index = valued("index", "N", "which of its tasks; default: 1"),
         ],
         summary: "print the address at which a port of a service is published",
-        about: "",
-        parse: port,
+        parse: Ok(Command::Everyday(EverydayCommand::Port(PortArgs {
+            service,
+            port: positive_number(&port)?,
+            protocol: protocol.unwrap_or_else(|| "tcp".into()),
+            index: positive_number(index.as_deref().unwrap_or("1"))?.into(),
+        }))),
     },
-    Spec {
-        words: &["ls"],
-        operands: &[],
-        flags: &[],
+    command! {
+        words: ["ls"],
         summary: "list the tasks of all projects on this machine, from any folder",
         about: "Run as root, the command also lists the tasks of other users. The exit status is 1 if a node on this machine does not
 answer.",
-        parse: |_| Ok(Command::Ls),
+        parse: Ok(Command::Ls),
     },
 ];

@@ -1,7 +1,7 @@
 //! The commands for images that are pushed directly to the cluster, without a registry.
 
-use super::{Command, STALE, Spec, YES, may_have, needs, switch};
-use crate::args::spec::Flag;
+use super::{Command, STALE, Spec, YES};
+use crate::args::spec::{command, may_have, needs, switch};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ImageCommand {
@@ -21,11 +21,11 @@ pub enum ImageCommand {
     },
 }
 
+#[rustfmt::skip]
 pub const SPECS: &[Spec] = &[
-    Spec {
-        words: &["image", "push"],
-        operands: &[needs("NAME"), may_have("FILE")],
-        flags: &[],
+    command! {
+        words: ["image", "push"],
+        operands: [name = needs("NAME"), file = may_have("FILE")],
         summary: "push an image to the cluster, without a registry",
         about: "`docker save app | disco image push app`
 
@@ -33,44 +33,35 @@ After you have pushed an image under the name `app`, a service in cluster.js can
 image under the same name, services get it at the next `disco apply`.
 
 FILE is an archive from `docker save` or `podman save`, or an OCI layout. Without FILE, the image is read from standard input.",
-        parse: |w| {
-            let file = w.operand(1).filter(|file| *file != "-").map(str::to_owned);
-            Ok(Command::Image(ImageCommand::Push { name: w.required(0), file }))
-        },
+        parse: Ok(Command::Image(ImageCommand::Push { name, file: file.filter(|it| it != "-") })),
     },
-    Spec {
-        words: &["image", "ls"],
-        operands: &[],
-        flags: &[STALE],
+    command! {
+        words: ["image", "ls"],
+        flags: [stale = STALE],
         summary: "list the images that were pushed to the cluster",
         about: "Images that come from a registry are not listed.",
-        parse: |w| Ok(Command::Image(ImageCommand::Ls { stale: w.switch("stale") })),
+        parse: Ok(Command::Image(ImageCommand::Ls { stale })),
     },
-    Spec {
-        words: &["image", "rm"],
-        operands: &[needs("NAME")],
-        flags: &[],
+    command! {
+        words: ["image", "rm"],
+        operands: [name = needs("NAME")],
         summary: "remove an image from the cluster",
         about: "The cluster refuses this while a service uses the image.",
-        parse: |w| Ok(Command::Image(ImageCommand::Rm(w.required(0)))),
+        parse: Ok(Command::Image(ImageCommand::Rm(name))),
     },
-    Spec {
-        words: &["image", "prune"],
-        operands: &[],
-        flags: &[
-            Flag { short: Some('a'), ..switch("all", "also remove unused images that came from `disco image push`") },
-            Flag { short: Some('f'), ..switch("force", "the same as --yes") },
-            YES,
+    command! {
+        words: ["image", "prune"],
+        flags: [
+            all = switch("all", "also remove unused images that came from `disco image push`").short('a'),
+            force = switch("force", "the same as --yes").short('f'),
+            yes = YES,
         ],
         summary: "remove the built images that no service uses",
         about: "The command cleans up all projects of the cluster, not only the current one. A rollback cannot bring back an image that
 it has removed.
 
 Images from registries need no pruning, because the nodes delete the unused ones by themselves.",
-        parse: |w| {
-            let yes = w.switch("force") || w.switch("yes");
-            Ok(Command::Image(ImageCommand::Prune { all: w.switch("all"), yes }))
-        },
+        parse: Ok(Command::Image(ImageCommand::Prune { all, yes: force || yes })),
     },
 ];
 

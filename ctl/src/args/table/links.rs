@@ -2,8 +2,8 @@
 //! host name. For example, `-t db=postgres:5432` makes port 5432 of the service `postgres`
 //! reachable under the name `db`.
 
-use super::{Command, STALE, Spec, folder::NO_WAIT, may_have, needs, valued};
-use crate::args::spec::{Flag, ParsedArguments};
+use super::{Command, STALE, Spec, folder::NO_WAIT};
+use crate::args::spec::{Repeated, Valued, command, may_have, needs, repeated, valued};
 use crate::terminal::message::Failure;
 use proto::v1::LinkChange;
 
@@ -15,25 +15,20 @@ pub enum LinkCommand {
     Start { name: String, image: String, links: Vec<LinkChange>, wait: bool },
 }
 
-const TO: Flag = Flag {
-    long: "to",
-    short: Some('t'),
-    value: Some("LINK..."),
-    choices: &[],
-    required: true,
-    help: "[NAME=]TARGET[:PORT], like db=postgres:5432; may be repeated",
-};
+const TO: Repeated =
+    repeated("to", "LINK...", "[NAME=]TARGET[:PORT], like db=postgres:5432; may be repeated")
+        .short('t')
+        .required();
 
-const IMAGE: Flag =
-    Flag { short: Some('i'), ..valued("image", "IMAGE", "start a new service from this image") };
-const NAME: Flag =
-    Flag { short: Some('n'), ..valued("name", "NAME", "the name of the new service") };
+const IMAGE: Valued = valued("image", "IMAGE", "start a new service from this image").short('i');
+const NAME: Valued = valued("name", "NAME", "the name of the new service").short('n');
 
+#[rustfmt::skip]
 pub const SPECS: &[Spec] = &[
-    Spec {
-        words: &["list"],
-        operands: &[may_have("NAME")],
-        flags: &[STALE],
+    command! {
+        words: ["list"],
+        operands: [name = may_have("NAME")],
+        flags: [stale = STALE],
         summary: "list all tasks and Docker's containers, with ports and links",
         about: "Use this command if Docker runs beside Disco, to see the containers of both in one list. Docker's containers appear only
 for nodes that have the setting `docker` in their disco.toml. The exit status is 1 if one of those nodes, or its Docker, does not
@@ -42,23 +37,19 @@ answer.
 The links in the list are Disco's links between services, as in `disco link ls`.
 
 To see only one service, task or container, give its name as NAME.",
-        parse: |w| {
-            Ok(Command::List { name: w.operand(0).map(str::to_owned), stale: w.switch("stale") })
-        },
+        parse: Ok(Command::List { name, stale }),
     },
-    Spec {
-        words: &["link", "ls"],
-        operands: &[],
-        flags: &[],
+    command! {
+        words: ["link", "ls"],
         summary: "list the links between services",
         about: "A link lets one service call another. For each link and each node, the command shows how many connections are open, how
 many were opened, and how many have failed. In the column FROM, `public` stands for the clients of a public port.",
-        parse: |_| Ok(Command::Link(LinkCommand::Ls)),
+        parse: Ok(Command::Link(LinkCommand::Ls)),
     },
-    Spec {
-        words: &["link", "add"],
-        operands: &[may_have("SERVICE")],
-        flags: &[TO, IMAGE, NAME, NO_WAIT],
+    command! {
+        words: ["link", "add"],
+        operands: [service = may_have("SERVICE")],
+        flags: [to = TO, image = IMAGE, name = NAME, wait = NO_WAIT],
         summary: "let a service call other services, until the next `disco apply`",
         about: "For example, after `disco link add web --to db=postgres`, the service `web` reaches the service `postgres` under the
 host name `db`. Its tasks are replaced, so that they get the variables DB_HOST and DB_PORT. You may leave out the word `add`.
@@ -68,70 +59,57 @@ To keep a link permanently, declare it in cluster.js with `links`.
 For a quick test, the command can also start a new service that has the link. For example,
 `disco link add --to db=postgres:5432 --image adminer --name admin` starts the service `admin` from the image `adminer`. In this
 form, --to may also name a container that Docker runs on one of the nodes.",
-        parse: |w| {
-            change(w, w.values("to").iter().map(|text| link(text)).collect::<Result<_, _>>()?)
+        parse: {
+            let links: Vec<_> = to.iter().map(|text| link(text)).collect::<Result<_, _>>()?;
+            if links.is_empty() {
+                return Err(Failure::error("`disco link add` needs a link")
+                    .hint("for example: disco link -t db=postgres:5432 web"));
+            }
+            match (service, image, name) {
+                (Some(service), None, None) => {
+                    Ok(Command::Link(LinkCommand::Change { service, links, wait }))
+                }
+                (None, Some(image), Some(name)) => {
+                    Ok(Command::Link(LinkCommand::Start { name, image, links, wait }))
+                }
+                _ => Err(Failure::error("`disco link add` needs either SERVICE, or both -i and -n")
+                    .hint("for example: disco link -t db=postgres:5432 -i adminer -n admin")),
+            }
         },
     },
-    Spec {
-        words: &["link", "rm"],
-        operands: &[needs("SERVICE"), needs("NAME")],
-        flags: &[NO_WAIT],
+    command! {
+        words: ["link", "rm"],
+        operands: [service = needs("SERVICE"), name = needs("NAME")],
+        flags: [wait = NO_WAIT],
         summary: "remove a link of a service, until the next `disco apply`",
         about: "NAME is the host name under which SERVICE uses the link, like `db`. If the removal changes the variables of SERVICE,
 such as DB_HOST, its tasks are replaced. If SERVICE uses the host's network, or runs directly on a node instead of in a container,
 every change of its links replaces its tasks.",
-        parse: |w| change(w, vec![LinkChange { name: w.required(1), ..LinkChange::default() }]),
+        parse: {
+            let links = vec![LinkChange { name, ..LinkChange::default() }];
+            Ok(Command::Link(LinkCommand::Change { service, links, wait }))
+        },
     },
-    Spec {
-        words: &["link", "why"],
-        operands: &[needs("SERVICE"), needs("TARGET")],
-        flags: &[],
+    command! {
+        words: ["link", "why"],
+        operands: [service = needs("SERVICE"), target = needs("TARGET")],
         summary: "say why a service cannot reach another one",
         about: "For each node that runs SERVICE, the command shows whether TARGET accepts connections, on which ports, and the last
 failure.",
-        parse: |w| {
-            Ok(Command::Link(LinkCommand::Why { service: w.required(0), target: w.required(1) }))
-        },
+        parse: Ok(Command::Link(LinkCommand::Why { service, target })),
     },
-    Spec {
-        words: &["forward"],
-        operands: &[needs("SERVICE"), needs("PORT")],
-        flags: &[],
+    command! {
+        words: ["forward"],
+        operands: [service = needs("SERVICE"), ports = needs("PORT")],
         summary: "make a port of a service reachable at 127.0.0.1 on this machine",
         about: "Use this command to reach a service that has no public port, such as a database. It runs until you press Ctrl-C. Only
 programs on this machine can use the forwarded port.
 
 For example, `disco forward db 5432` makes port 5432 of the service `db` available at 127.0.0.1:5432. To use another local port,
 like 6000, write `disco forward db 5432:6000`. To reach one particular task, give it as SERVICE, like db.3.",
-        parse: forward,
+        parse: forward(service, &ports),
     },
 ];
-
-/// Builds the command for `disco link add`, which can be shortened to `disco link`. `links` are the
-/// parsed values of `-t`.
-///
-/// With a service as its operand, the command adds the links to that service. With `--image` and
-/// `--name` instead, it starts a new service that has them.
-fn change(words: &ParsedArguments, links: Vec<LinkChange>) -> Result<Command, Failure> {
-    if links.is_empty() {
-        return Err(Failure::error("`disco link add` needs a link")
-            .hint("for example: disco link -t db=postgres:5432 web"));
-    }
-    let wait = !words.switch("no-wait");
-    match (words.operand(0), words.value("image"), words.value("name")) {
-        (Some(service), None, None) => {
-            Ok(Command::Link(LinkCommand::Change { service: service.into(), links, wait }))
-        }
-        (None, Some(image), Some(name)) => Ok(Command::Link(LinkCommand::Start {
-            name: name.into(),
-            image: image.into(),
-            links,
-            wait,
-        })),
-        _ => Err(Failure::error("`disco link add` needs either SERVICE, or both -i and -n")
-            .hint("for example: disco link -t db=postgres:5432 -i adminer -n admin")),
-    }
-}
 
 /// Parses a link, `[NAME=]TARGET[:PORT]`. The name defaults to the target. If the target has a
 /// slash, as in `shop/db`, the default is the part after the last slash.
@@ -155,14 +133,11 @@ fn link(text: &str) -> Result<LinkChange, Failure> {
     }
 }
 
-fn forward(words: &ParsedArguments) -> Result<Command, Failure> {
-    let text = words.required(1);
-    let (port, local) = text.split_once(':').unwrap_or((&text, &text));
+fn forward(service: String, text: &str) -> Result<Command, Failure> {
+    let (port, local) = text.split_once(':').unwrap_or((text, text));
     let number = |text: &str| text.parse::<u16>().ok();
     match (number(port).filter(|port| *port > 0), number(local)) {
-        (Some(port), Some(local)) => {
-            Ok(Command::Forward { service: words.required(0), port, local })
-        }
+        (Some(port), Some(local)) => Ok(Command::Forward { service, port, local }),
         _ => Err(Failure::error(format!("`{text}` is not a port"))
             .hint("write `5432`, or `5432:6000` for port 6000 of this machine")),
     }

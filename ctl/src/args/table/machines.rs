@@ -1,10 +1,10 @@
 //! The commands for nodes, instances and join tokens, for administrators and their certificates,
 //! and for upgrades.
 
-use super::{Command, STALE, Spec, YES, may_have, needs, switch, valued};
+use super::{Command, STALE, Spec, YES};
 use crate::{
     args::{
-        spec::{Flag, ParsedArguments},
+        spec::{Valued, command, many, may_have, needs, repeated, switch, valued},
         units,
     },
     terminal::message::Failure,
@@ -148,86 +148,71 @@ pub struct UpgradeArgs {
     pub within_ms: u64,
 }
 
-const ROLE: Flag = Flag {
-    long: "role",
-    short: None,
-    value: Some("ROLE"),
-    choices: &["manager", "worker", "device"],
-    required: true,
-    help: "the highest role of the nodes that join: manager, worker or device",
-};
+const ROLE: Valued =
+    valued("role", "ROLE", "the highest role of the nodes that join: manager, worker or device")
+        .choices(&["manager", "worker", "device"])
+        .required();
 
+#[rustfmt::skip]
 pub const SPECS: &[Spec] = &[
-    Spec {
-        words: &["scale"],
-        operands: &[needs("N")],
-        flags: &[YES],
+    command! {
+        words: ["scale"],
+        operands: [text = needs("N")],
+        flags: [yes = YES],
         summary: "set how many nodes the cluster keeps",
         about: "The cluster launches or terminates machines to reach N nodes, and the command waits until that many are ready. Nodes
 that you started yourself are never terminated.
 
 To set the number of tasks of a service instead, write `disco scale web=3`, which is short for `disco service scale web 3`.",
-        parse: |w| {
-            let text = w.required(0);
-            match text.parse::<u32>() {
-                Ok(n) if (1..=limits::NODES_MAX as u32).contains(&n) => {
-                    Ok(Command::Scale { nodes: n, yes: w.switch("yes") })
-                }
-                _ if text.contains('=') => super::everyday::count(&text).map(|(name, count)| {
-                    Command::Everyday(super::EverydayCommand::Scale(name, count))
-                }),
-                _ => Err(Failure::error(format!("`{text}` is not a number of nodes"))
-                    .hint(format!("give a whole number from 1 to {}", limits::NODES_MAX))),
+        parse: match text.parse::<u32>() {
+            Ok(nodes) if (1..=limits::NODES_MAX as u32).contains(&nodes) => {
+                Ok(Command::Scale { nodes, yes })
             }
+            _ if text.contains('=') => super::everyday::count(&text).map(|(name, count)| {
+                Command::Everyday(super::EverydayCommand::Scale(name, count))
+            }),
+            _ => Err(Failure::error(format!("`{text}` is not a number of nodes"))
+                .hint(format!("give a whole number from 1 to {}", limits::NODES_MAX))),
         },
     },
-    Spec {
-        words: &["node-id"],
-        operands: &[may_have("NODE")],
-        flags: &[],
+    command! {
+        words: ["node-id"],
+        operands: [node = may_have("NODE")],
         summary: "print the id of a node",
         about: "Without NODE, the command prints the id of the node that is installed on this machine, or of the node at --socket.",
-        parse: |w| Ok(Command::NodeId(w.operand(0).map(str::to_owned))),
+        parse: Ok(Command::NodeId(node)),
     },
-    Spec {
-        words: &["node", "ls"],
-        operands: &[],
-        flags: &[STALE],
+    command! {
+        words: ["node", "ls"],
+        flags: [stale = STALE],
         summary: "list the nodes",
-        about: "",
-        parse: |w| Ok(Command::Node(NodeCommand::Ls { stale: w.switch("stale") })),
+        parse: Ok(Command::Node(NodeCommand::Ls { stale })),
     },
-    Spec {
-        words: &["node", "df"],
-        operands: &[may_have("NODE")],
-        flags: &[],
+    command! {
+        words: ["node", "df"],
+        operands: [node = may_have("NODE")],
         summary: "show what uses the disk space of nodes",
         about: "The command measures volumes, the files that containers have written, images, backups of volumes and logs. This can take
 a while.",
-        parse: |w| Ok(Command::Node(NodeCommand::Df { node: w.operand(0).map(str::to_owned) })),
+        parse: Ok(Command::Node(NodeCommand::Df { node })),
     },
-    Spec {
-        words: &["node", "inspect"],
-        operands: &[needs("NODE")],
-        flags: &[STALE],
+    command! {
+        words: ["node", "inspect"],
+        operands: [node = needs("NODE")],
+        flags: [stale = STALE],
         summary: "show everything that the cluster knows about a node",
         about: "NODE is a name, an id, or an id prefix of at least four characters that matches only one node.",
-        parse: |w| {
-            Ok(Command::Node(NodeCommand::Inspect {
-                node: w.required(0),
-                stale: w.switch("stale"),
-            }))
-        },
+        parse: Ok(Command::Node(NodeCommand::Inspect { node, stale })),
     },
-    Spec {
-        words: &["node", "drain"],
-        operands: &[needs("NODE")],
-        flags: &[
-            switch("volumes", "also move its volumes, and the mirrors and backups that it keeps"),
-            valued("to", "NODE", "with --volumes: the node that gets the volumes"),
-            switch("off", "let the node take tasks again"),
-            super::folder::NO_WAIT,
-            YES,
+    command! {
+        words: ["node", "drain"],
+        operands: [node = needs("NODE")],
+        flags: [
+            volumes = switch("volumes", "also move its volumes, and the mirrors and backups that it keeps"),
+            to = valued("to", "NODE", "with --volumes: the node that gets the volumes"),
+            off = switch("off", "let the node take tasks again"),
+            wait = super::folder::NO_WAIT,
+            yes = YES,
         ],
         summary: "move a node's tasks to other nodes, and give it no new ones",
         about: "The node stays in the cluster, and the command waits until the node's last task has stopped.
@@ -237,63 +222,58 @@ tasks too. The command then exits when the services run again.
 
 A task moves even without --volumes if its volume has a live copy on another node (the option `mirrors`), or is on a cloud disk
 of its own (the option `disk`).",
-        parse: |w| {
-            let to = w.value("to").map(str::to_owned);
-            if w.switch("volumes") && (w.switch("off") || w.switch("no-wait")) {
-                return Err(Failure::error("--volumes goes with neither --off nor --no-wait")
-                    .hint("leave out one of them"));
+        parse: match (volumes, to) {
+            (true, _) if off || !wait => {
+                Err(Failure::error("--volumes goes with neither --off nor --no-wait")
+                    .hint("leave out one of them"))
             }
-            if w.switch("volumes") {
-                let yes = w.switch("yes");
-                return Ok(Command::Node(NodeCommand::Retire { node: w.required(0), to, yes }));
+            (true, to) => Ok(Command::Node(NodeCommand::Retire { node, to, yes })),
+            (false, Some(_)) => {
+                Err(Failure::error("--to names the node for volumes").hint("add --volumes"))
             }
-            if to.is_some() {
-                return Err(Failure::error("--to names the node for volumes").hint("add --volumes"));
-            }
-            Ok(Command::Node(NodeCommand::Drain {
-                node: w.required(0),
-                off: w.switch("off"),
-                wait: !w.switch("no-wait"),
-            }))
+            (false, None) => Ok(Command::Node(NodeCommand::Drain { node, off, wait })),
         },
     },
-    Spec {
-        words: &["node", "set"],
-        operands: &[needs("NODE")],
-        flags: &[
-            valued("name", "NAME", "the device's new name"),
-            valued("labels", "LABELS", "labels to set, like site=a,ring=test; `ring=` removes one"),
+    command! {
+        words: ["node", "set"],
+        operands: [node = needs("NODE")],
+        flags: [
+            name = valued("name", "NAME", "the device's new name"),
+            labels = valued("labels", "LABELS", "labels to set, like site=a,ring=test; `ring=` removes one"),
         ],
         summary: "change the name or the labels of a device",
         about: "Other labels stay as they are. The device starts the services that now select it, and stops those that no longer do. Its
 other tasks restart with the new variables. A server has the name and the labels of its disco.toml or hosts.js.",
-        parse: node_set,
+        parse: {
+            let labels = labels.as_deref().map(label_changes).transpose()?.unwrap_or_default();
+            if name.is_none() && labels.is_empty() {
+                return Err(Failure::error("`disco node set` needs --name or --labels"));
+            }
+            Ok(Command::Node(NodeCommand::Set { node, name, labels }))
+        },
     },
-    Spec {
-        words: &["node", "promote"],
-        operands: &[needs("NODE")],
-        flags: &[],
+    command! {
+        words: ["node", "promote"],
+        operands: [node = needs("NODE")],
         summary: "make a node a manager permanently",
         about: "Usually the cluster chooses its managers by itself, so use this command only to override its choice. NODE replaces one
 of the current managers, which becomes a worker. The exit status is 1 if no manager can be replaced.",
-        parse: |w| {
-            Ok(Command::Node(NodeCommand::Prefer { node: w.required(0), role: Role::Manager }))
-        },
+        parse: Ok(Command::Node(NodeCommand::Prefer { node, role: Role::Manager })),
     },
-    Spec {
-        words: &["node", "demote"],
-        operands: &[needs("NODE")],
-        flags: &[],
+    command! {
+        words: ["node", "demote"],
+        operands: [node = needs("NODE")],
         summary: "make a node a worker permanently",
         about: "Another node becomes a manager in place of NODE. The exit status is 1 if no other node can become one.",
-        parse: |w| {
-            Ok(Command::Node(NodeCommand::Prefer { node: w.required(0), role: Role::Worker }))
-        },
+        parse: Ok(Command::Node(NodeCommand::Prefer { node, role: Role::Worker })),
     },
-    Spec {
-        words: &["node", "restore"],
-        operands: &[needs("NODE")],
-        flags: &[valued("to", "NODE", "the replacement that gets the volumes (default: the cluster chooses servers)"), YES],
+    command! {
+        words: ["node", "restore"],
+        operands: [node = needs("NODE")],
+        flags: [
+            to = valued("to", "NODE", "the replacement that gets the volumes (default: the cluster chooses servers)"),
+            yes = YES,
+        ],
         summary: "restore all volumes of a lost node from their backups",
         about: "Use this command if a node with volumes has failed. It shows the age of each volume's backup, asks once for
 confirmation, and waits until the services run on other nodes.
@@ -308,41 +288,42 @@ A restored database lacks the migrations that finished after its backup began, s
 
 The exit status is 1 if a volume could not be restored, if a service fails to start, or if a repeated database migration still
 fails when Disco stops retrying it.",
-        parse: |w| {
-            Ok(Command::Node(NodeCommand::Restore { node: w.required(0), to: w.value("to").map(str::to_owned), yes: w.switch("yes") }))
-        },
+        parse: Ok(Command::Node(NodeCommand::Restore { node, to, yes })),
     },
-    Spec {
-        words: &["node", "rm"],
-        operands: &[needs("NODE")],
-        flags: &[valued("abandon", "PATH...", "remove the node although its files in this bind mount or volume will be lost"), YES],
+    command! {
+        words: ["node", "rm"],
+        operands: [node = needs("NODE")],
+        flags: [
+            abandoned = repeated("abandon", "PATH...", "remove the node although its files in this bind mount or volume will be lost"),
+            yes = YES,
+        ],
         summary: "remove a node from the cluster permanently",
         about: "The removed node cannot come back, because all other nodes refuse its certificate from then on. If a provider such as
 AWS created the node's machine, the cluster also terminates that machine.
 
 A device is removed at once, even if it has volumes. Their backups stay for `disco node restore NODE --to REPLACEMENT`.",
-        parse: |w| Ok(Command::Node(NodeCommand::Rm { node: w.required(0), abandoned: w.values("abandon").to_vec(), yes: w.switch("yes") })),
+        parse: Ok(Command::Node(NodeCommand::Rm { node, abandoned, yes })),
     },
-    Spec {
-        words: &["node", "take-over"],
-        operands: &[],
-        flags: &[YES],
+    command! {
+        words: ["node", "take-over"],
+        flags: [yes = YES],
         summary: "let the devices join a restored cluster",
         about: "Run this after `disco restore`. It signs a statement with the fleet key, which needs the passphrase of `disco backup`.
 Without a terminal, the command reads the passphrase from standard input.
 
 Each device joins as soon as the name or address of its enrolment leads to this cluster, and keeps its own data. The command does
 not wait for that. In a cloud, it first asks to open port 5080.",
-        parse: |w| Ok(Command::Node(NodeCommand::TakeOver { yes: w.switch("yes") })),
+        parse: Ok(Command::Node(NodeCommand::TakeOver { yes })),
     },
-    Spec {
-        words: &["recover"],
-        operands: &[],
-        flags: &[valued(
-            "consent",
-            "CLUSTER",
-            "the cluster's name, to confirm that the lost managers will never come back",
-        )],
+    command! {
+        words: ["recover"],
+        flags: [
+            consent = valued(
+                "consent",
+                "CLUSTER",
+                "the cluster's name, to confirm that the lost managers will never come back",
+            ),
+        ],
         summary: "continue after most managers were lost permanently",
         about: "A cluster needs a majority of its managers to make changes. Use this command if so many managers are gone for good that
 no majority is left. If some of them are only stopped, start them instead.
@@ -352,36 +333,34 @@ they had stored are lost.
 
 The command asks you to confirm that the missing managers will never come back, unless the provider reports that their machines
 are gone.",
-        parse: |w| Ok(Command::Recover { consent: w.value("consent").map(str::to_owned) }),
+        parse: Ok(Command::Recover { consent }),
     },
-    Spec {
-        words: &["ca", "ls"],
-        operands: &[],
-        flags: &[STALE],
+    command! {
+        words: ["ca", "ls"],
+        flags: [stale = STALE],
         summary: "list the administrators, who may control the cluster with `disco`",
-        about: "",
-        parse: |w| Ok(Command::Ca(CaCommand::Ls { stale: w.switch("stale") })),
+        parse: Ok(Command::Ca(CaCommand::Ls { stale })),
     },
-    Spec {
-        words: &["ca", "issue"],
-        operands: &[may_have("DIR")],
-        flags: &[
-            valued(
+    command! {
+        words: ["ca", "issue"],
+        operands: [folder = may_have("DIR")],
+        flags: [
+            name = valued(
                 "name",
                 "NAME",
                 "the administrator's name in `disco ca ls` (default: the last part of DIR)",
             ),
-            valued(
+            project = valued(
                 "deploy",
                 "PROJECT",
                 "print a line that lets a CI job deploy and operate only this project",
             ),
-            valued(
+            allow = valued(
                 "allow",
                 "LIST",
                 "with --deploy: allow more than ordinary containers, like node,projects",
             ),
-            switch(
+            read = switch(
                 "read",
                 "print a line for monitoring: status, events, metrics, top and ui, without logs",
             ),
@@ -406,12 +385,12 @@ project's containers, without access to their nodes. --allow adds the permission
   builds     build images on a node, which gives the Dockerfile control of that node
   projects   link to other projects, and use their networks, volumes, images and paths below their public host names
   cluster    change the cluster's options, number of nodes and backup bucket; only for the project that created the cluster",
-        parse: issue,
+        parse: issue(folder, name, scope(project.as_deref(), read, allow.as_deref())?),
     },
-    Spec {
-        words: &["ca", "revoke"],
-        operands: &[needs("NAME")],
-        flags: &[YES],
+    command! {
+        words: ["ca", "revoke"],
+        operands: [name = needs("NAME")],
+        flags: [yes = YES],
         summary: "revoke an administrator's certificate",
         about: "NAME is an administrator that `disco ca ls` lists. Within seconds, every node that can reach a majority of the managers
 refuses the certificate, even on connections that are already open.
@@ -422,18 +401,17 @@ one.
 A certificate from an earlier release of Disco appears in `disco ca ls` only after its next use. To revoke it before then, run
 `openssl x509 -noout -subject -in admin.crt`, which prints the certificate's subject. As NAME, give the 16 digits
 that follow the word `admin` there.",
-        parse: |w| Ok(Command::Ca(CaCommand::Revoke { name: w.required(0), yes: w.switch("yes") })),
+        parse: Ok(Command::Ca(CaCommand::Revoke { name, yes })),
     },
-    Spec {
-        words: &["ca", "rotate"],
-        operands: &[],
-        flags: &[
-            valued("wait", "TIME", "how long to wait for nodes that do not answer (default: 60s)"),
-            switch(
+    command! {
+        words: ["ca", "rotate"],
+        flags: [
+            wait = valued("wait", "TIME", "how long to wait for nodes that do not answer (default: 60s)"),
+            force = switch(
                 "force",
                 "continue without nodes that do not answer in that time: they must join again",
             ),
-            YES,
+            yes = YES,
         ],
         summary: "replace the cluster's certificate authority without downtime",
         about: "Use this command if somebody else may have the authority's key, for example after a manager was removed or a disk was
@@ -446,31 +424,27 @@ The command does not wait for absent devices, which catch up when they return. I
 `disco backup`, unless this folder has the fleet key.
 
 If the command is interrupted, run it again to complete the replacement.",
-        parse: |w| {
-            let wait_ms = w.value("wait").map_or(Ok(60_000), units::duration)?;
-            Ok(Command::Ca(CaCommand::Rotate {
-                force: w.switch("force"),
-                wait_ms,
-                yes: w.switch("yes"),
-            }))
+        parse: {
+            let wait_ms = wait.as_deref().map_or(Ok(60_000), units::duration)?;
+            Ok(Command::Ca(CaCommand::Rotate { force, wait_ms, yes }))
         },
     },
-    Spec {
-        words: &["upgrade"],
-        operands: &[may_have("BINARY"), may_have("BINARY")],
-        flags: &[
-            switch("back", "return to the programs from before the last upgrade"),
-            switch(
+    command! {
+        words: ["upgrade"],
+        operands: [first = may_have("BINARY"), second = may_have("BINARY")],
+        flags: [
+            back = switch("back", "return to the programs from before the last upgrade"),
+            finish = switch(
                 "finish",
                 "use the features of the new release; after that, --back is not possible",
             ),
-            valued(
+            within = valued(
                 "within",
                 "TIME",
                 "how long a node tries the new program before it returns to the old one (default: \
                  90s)",
             ),
-            YES,
+            yes = YES,
         ],
         summary: "replace discod on every node without downtime",
         about: "The command installs a new release of discod, the program that runs on each node. The nodes switch one after the other,
@@ -484,182 +458,146 @@ the other nodes. The upgrade then stops. To continue it, run the command again.
 
 For an hour after the last node is upgraded, the cluster uses no new features, so that you can still return to the old release
 with --back. To use the new features at once, run `disco upgrade --finish`.",
-        parse: upgrade,
+        parse: {
+            let binaries = Vec::from_iter(first.into_iter().chain(second));
+            if [back, finish, !binaries.is_empty()].into_iter().filter(|it| *it).count() > 1 {
+                return Err(Failure::error(
+                    "`disco upgrade` takes BINARY, --back or --finish, not two of them",
+                ));
+            }
+            if finish {
+                return Ok(Command::UpgradeFinish { yes });
+            }
+            let within_ms = within.as_deref().map_or(Ok(90_000), units::duration)?;
+            if !(10_000..=3_600_000).contains(&within_ms) {
+                return Err(Failure::error("--within must be between 10s and 1h"));
+            }
+            Ok(Command::Upgrade(UpgradeArgs { binaries, back, within_ms }))
+        },
     },
-    Spec {
-        words: &["instance", "ls"],
-        operands: &[],
-        flags: &[STALE],
+    command! {
+        words: ["instance", "ls"],
+        flags: [stale = STALE],
         summary: "list the instances",
         about: "An instance is a machine that a provider, such as AWS, has created for the cluster. If the cluster does not answer, the
 command shows what the provider reports.",
-        parse: |w| Ok(Command::Instance(InstanceCommand::Ls { stale: w.switch("stale") })),
+        parse: Ok(Command::Instance(InstanceCommand::Ls { stale })),
     },
-    Spec {
-        words: &["instance", "start"],
-        operands: &[needs("INSTANCE")],
-        flags: &[],
+    command! {
+        words: ["instance", "start"],
+        operands: [id = needs("INSTANCE")],
         summary: "start an instance, and keep it running",
-        about: "",
-        parse: |w| instance(w, InstanceDesired::Running),
+        parse: Ok(instance(id, InstanceDesired::Running, false)),
     },
-    Spec {
-        words: &["instance", "stop"],
-        operands: &[needs("INSTANCE")],
-        flags: &[],
+    command! {
+        words: ["instance", "stop"],
+        operands: [id = needs("INSTANCE")],
         summary: "stop an instance; the cluster does not start it again",
-        about: "",
-        parse: |w| instance(w, InstanceDesired::Stopped),
+        parse: Ok(instance(id, InstanceDesired::Stopped, false)),
     },
-    Spec {
-        words: &["instance", "replace"],
-        operands: &[super::may_have("INSTANCE...")],
-        flags: &[YES],
+    command! {
+        words: ["instance", "replace"],
+        operands: [ids = many("INSTANCE...")],
+        flags: [yes = YES],
         summary: "replace instances one by one, and move their data to other nodes",
         about: "Use this command to move the cluster to machines of another type, location, image or disk. First edit client.js and run
 `disco bootstrap`, so that new machines get the new settings. Without INSTANCE, all instances are replaced.
 
 For each instance, the cluster first launches a new machine. It then moves the tasks and volumes off the old machine, and
 terminates it. Services with volumes stop while their data moves.",
-        parse: |w| {
-            Ok(Command::Instance(InstanceCommand::Replace { ids: w.rest(0), yes: w.switch("yes") }))
-        },
+        parse: Ok(Command::Instance(InstanceCommand::Replace { ids, yes })),
     },
-    Spec {
-        words: &["instance", "terminate"],
-        operands: &[needs("INSTANCE")],
-        flags: &[YES],
+    command! {
+        words: ["instance", "terminate"],
+        operands: [id = needs("INSTANCE")],
+        flags: [yes = YES],
         summary: "terminate an instance and delete its data",
         about: "If the cluster then has too few nodes, it launches a new instance.",
-        parse: |w| instance(w, InstanceDesired::Terminated),
+        parse: Ok(instance(id, InstanceDesired::Terminated, yes)),
     },
-    Spec {
-        words: &["token", "create"],
-        operands: &[],
-        flags: &[
-            ROLE,
-            valued("ttl", "TIME", "how long the token is valid, for example 30m (default: 1h)"),
-            valued("uses", "N", "how many nodes may join with it (default: 1)"),
-            valued(
+    command! {
+        words: ["token", "create"],
+        flags: [
+            role = ROLE,
+            ttl = valued("ttl", "TIME", "how long the token is valid, for example 30m (default: 1h)"),
+            uses = valued("uses", "N", "how many nodes may join with it (default: 1)"),
+            labels = valued(
                 "labels",
                 "KEY=VALUE,…",
                 "labels of the nodes that join with it; for a KEY without a value, each node \
                  chooses the value (default: none)",
             ),
-            YES,
+            yes = YES,
         ],
         summary: "create a join token, and show it once",
         about: "A new node needs a join token to enter the cluster. Copy the token when it is printed, because no command shows it
 again. For a device, the command also prints what to run there. In a cloud, it asks to open port 5080 to all addresses.",
-        parse: token_create,
+        parse: Ok(Command::Token(TokenCommand::Create {
+            role: token_role(role.as_deref())?,
+            ttl_ms: ttl.as_deref().map_or(Ok(limits::TOKEN_TTL_DEFAULT_MS), units::duration)?,
+            uses: uses.as_deref().map_or(Ok(1), token_uses)?,
+            labels: labels.as_deref().map(parse_labels).transpose()?.unwrap_or_default(),
+            yes,
+        })),
     },
-    Spec {
-        words: &["token", "ls"],
-        operands: &[],
-        flags: &[STALE],
+    command! {
+        words: ["token", "ls"],
+        flags: [stale = STALE],
         summary: "list the tokens, without their secrets",
-        about: "",
-        parse: |w| Ok(Command::Token(TokenCommand::Ls { stale: w.switch("stale") })),
+        parse: Ok(Command::Token(TokenCommand::Ls { stale })),
     },
-    Spec {
-        words: &["token", "rotate"],
-        operands: &[needs("TOKEN")],
-        flags: &[],
+    command! {
+        words: ["token", "rotate"],
+        operands: [token = needs("TOKEN")],
         summary: "replace a token with a new, similar one",
         about: "The command revokes the old token, and prints a new one with the same role, lifetime and remaining uses. Nodes that have
 joined with the old token stay in the cluster.",
-        parse: |w| Ok(Command::Token(TokenCommand::Rotate(w.required(0)))),
+        parse: Ok(Command::Token(TokenCommand::Rotate(token))),
     },
-    Spec {
-        words: &["token", "revoke"],
-        operands: &[needs("ID")],
-        flags: &[],
+    command! {
+        words: ["token", "revoke"],
+        operands: [id = needs("ID")],
         summary: "revoke a token",
-        about: "",
-        parse: |w| Ok(Command::Token(TokenCommand::Revoke(w.required(0)))),
+        parse: Ok(Command::Token(TokenCommand::Revoke(id))),
     },
 ];
 
-/// Parses the arguments of `disco upgrade`, which takes up to two binaries, or `--back`, or
-/// `--finish`. `--within` is how long a node tries the new binary before it reverts to the old one.
-fn upgrade(words: &ParsedArguments) -> Result<Command, Failure> {
-    let back = words.switch("back");
-    let finish = words.switch("finish");
-    let binaries: Vec<String> =
-        (0..2).filter_map(|index| words.operand(index)).map(str::to_owned).collect();
-    let modes_chosen = [back, finish, !binaries.is_empty()].into_iter().filter(|it| *it).count();
-    if modes_chosen > 1 {
-        return Err(Failure::error(
-            "`disco upgrade` takes BINARY, --back or --finish, not two of them",
-        ));
-    }
-    if finish {
-        return Ok(Command::UpgradeFinish { yes: words.switch("yes") });
-    }
-    let within_ms = words.value("within").map_or(Ok(90_000), units::duration)?;
-    if !(10_000..=3_600_000).contains(&within_ms) {
-        return Err(Failure::error("--within must be between 10s and 1h"));
-    }
-    Ok(Command::Upgrade(UpgradeArgs { binaries, back, within_ms }))
+fn instance(id: String, desired: InstanceDesired, yes: bool) -> Command {
+    Command::Instance(InstanceCommand::Set { id, desired, yes })
 }
 
-fn instance(words: &ParsedArguments, desired: InstanceDesired) -> Result<Command, Failure> {
-    Ok(Command::Instance(InstanceCommand::Set {
-        id: words.required(0),
-        desired,
-        yes: words.switch("yes"),
-    }))
+fn token_role(text: Option<&str>) -> Result<Role, Failure> {
+    match text {
+        Some("manager") => Ok(Role::Manager),
+        Some("device") => Ok(Role::Device),
+        Some(_) => Ok(Role::Worker),
+        None => Err(Failure::error("`disco token create` needs --role")
+            .hint(format!("it is one of: {}", ROLE.flag.choices.join(", ")))),
+    }
 }
 
-fn token_create(words: &ParsedArguments) -> Result<Command, Failure> {
-    let role = match words.value("role") {
-        Some("manager") => Role::Manager,
-        Some("device") => Role::Device,
-        Some(_) => Role::Worker,
-        None => {
-            return Err(Failure::error("`disco token create` needs --role")
-                .hint(format!("it is one of: {}", ROLE.choices.join(", "))));
-        }
-    };
-    let ttl_ms = match words.value("ttl") {
-        None => limits::TOKEN_TTL_DEFAULT_MS,
-        Some(text) => units::duration(text)?,
-    };
-    let uses = match words.value("uses") {
-        None => 1,
-        Some(text) => text.parse::<u32>().ok().filter(|n| *n > 0).ok_or_else(|| {
-            Failure::error(format!("`{text}` is not a number of uses"))
-                .hint("give a whole number, 1 or more")
-        })?,
-    };
-    let labels = words.value("labels").map(labels).transpose()?.unwrap_or_default();
-    Ok(Command::Token(TokenCommand::Create {
-        role,
-        ttl_ms,
-        uses,
-        labels,
-        yes: words.switch("yes"),
-    }))
+fn token_uses(text: &str) -> Result<u32, Failure> {
+    text.parse().ok().filter(|uses| *uses > 0).ok_or_else(|| {
+        Failure::error(format!("`{text}` is not a number of uses"))
+            .hint("give a whole number, 1 or more")
+    })
 }
 
-fn node_set(words: &ParsedArguments) -> Result<Command, Failure> {
-    let name = words.value("name").map(str::to_owned);
+/// Parses the labels of `disco node set`, like `site=a,ring=`.
+fn label_changes(text: &str) -> Result<Vec<(String, String)>, Failure> {
     let mut changes = Vec::new();
-    for change in words.value("labels").into_iter().flat_map(|text| text.split(',')) {
-        labels(change.strip_suffix('=').filter(|key| !key.contains('=')).unwrap_or(change))?;
+    for change in text.split(',') {
+        parse_labels(change.strip_suffix('=').filter(|key| !key.contains('=')).unwrap_or(change))?;
         let Some((key, value)) = change.split_once('=') else {
             return Err(Failure::error(format!("the label `{change}` needs a value"))
                 .hint(format!("write {change}=VALUE, or {change}= to remove it")));
         };
         changes.push((key.to_owned(), value.to_owned()));
     }
-    if name.is_none() && changes.is_empty() {
-        return Err(Failure::error("`disco node set` needs --name or --labels"));
-    }
-    Ok(Command::Node(NodeCommand::Set { node: words.required(0), name, labels: changes }))
+    Ok(changes)
 }
 
-fn labels(text: &str) -> Result<Vec<String>, Failure> {
+fn parse_labels(text: &str) -> Result<Vec<String>, Failure> {
     let plain = |part: &str| {
         !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
     };
@@ -678,10 +616,12 @@ fn labels(text: &str) -> Result<Vec<String>, Failure> {
 /// An administrator's credentials are written to the folder DIR. If DIR is `-`, they are printed
 /// instead, as one line of text with the certificate, its key and the nodes' addresses. Restricted
 /// credentials (`--read` or `--deploy`) are always printed as such a line.
-fn issue(words: &ParsedArguments) -> Result<Command, Failure> {
-    let value = |flag| words.value(flag).map(str::to_owned);
-    let name = value("name");
-    Ok(Command::Ca(match (words.operand(0), scope(words)?) {
+fn issue(
+    folder: Option<String>,
+    name: Option<String>,
+    scope: AdminScope,
+) -> Result<Command, Failure> {
+    Ok(Command::Ca(match (folder.as_deref(), scope) {
         (None, AdminScope::Admin) => {
             return Err(Failure::error("`disco ca issue` needs DIR")
                 .hint("`-` prints a line for `disco connect` instead"));
@@ -698,8 +638,8 @@ fn issue(words: &ParsedArguments) -> Result<Command, Failure> {
     }))
 }
 
-fn scope(words: &ParsedArguments) -> Result<AdminScope, Failure> {
-    match (words.value("deploy"), words.switch("read"), words.value("allow")) {
+fn scope(project: Option<&str>, read: bool, allow: Option<&str>) -> Result<AdminScope, Failure> {
+    match (project, read, allow) {
         (None, _, Some(_)) => Err(Failure::error("`--allow` needs `--deploy PROJECT`")),
         (None, read, None) => Ok(if read { AdminScope::Read } else { AdminScope::Admin }),
         (Some(_), true, _) => {

@@ -16,9 +16,10 @@ mod values;
 mod volumes;
 
 pub use everyday::{
-    Autostart, BuildArgs, ConfigOutput, DockerArgs, EverydayCommand, PortArgs, PsArgs, Pull, UpArgs,
+    Autostart, BuildArgs, ConfigOutput, DockerArgs, EverydayCommand, NO_COLOR, PortArgs, PsArgs,
+    Pull, UpArgs,
 };
-pub use folder::{HostArgs, NodeImage, RestoreArgs};
+pub use folder::{ENV_FILE, FILE, HostArgs, NodeImage, RestoreArgs};
 pub use images::ImageCommand;
 pub use links::LinkCommand;
 pub use machines::{CaCommand, InstanceCommand, NodeCommand, TokenCommand, UpgradeArgs};
@@ -27,7 +28,9 @@ pub use services::{CopyOptions, ExecArgs, LogsArgs, RunArgs, ServiceCommand, Top
 pub use values::{KvCommand, SecretCommand, secret_on_command_line};
 pub use volumes::{BackupChoice, VolumeCommand};
 
-use super::spec::{self, Flag, Operand};
+use super::spec::{
+    self, Flag, Repeated, Switch, Valued, command, may_have, needs, repeated, switch, valued,
+};
 use crate::terminal::{message::Failure, names::likeliest, redact::without_value};
 use disco_model::projects::deploy::DeployRequest;
 use std::net::SocketAddr;
@@ -208,6 +211,23 @@ pub struct ComposeFiles {
     pub is_of_env_file: bool,
 }
 
+impl ComposeFiles {
+    /// Collects the files that a command line names. The first Compose file is `operand`, or else
+    /// the first of `flagged`, the values of `-f`. If neither is given, `first` is empty.
+    fn named(operand: Option<String>, flagged: Vec<String>, env_files: Vec<String>) -> Self {
+        let is_whole_list = !flagged.is_empty();
+        let mut all = operand.into_iter().chain(flagged);
+        ComposeFiles {
+            first: all.next().unwrap_or_default(),
+            // As in Docker Compose, `-f` gives the complete list. `None` selects the defaults, like
+            // `compose.override.yaml`.
+            merge: is_whole_list.then(|| all.collect()),
+            env_files,
+            ..ComposeFiles::default()
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shell {
     Bash,
@@ -215,99 +235,69 @@ pub enum Shell {
     Fish,
 }
 
-pub(super) const fn switch(long: &'static str, help: &'static str) -> Flag {
-    Flag { long, short: None, value: None, choices: &[], required: false, help }
-}
-pub(super) const fn valued(long: &'static str, value: &'static str, help: &'static str) -> Flag {
-    Flag { long, short: None, value: Some(value), choices: &[], required: false, help }
-}
-pub(super) const fn needs(name: &'static str) -> Operand {
-    Operand { name, required: true, takes_rest: false }
-}
-pub(super) const fn may_have(name: &'static str) -> Operand {
-    Operand { name, required: false, takes_rest: false }
-}
-pub(super) const fn takes_rest(name: &'static str) -> Operand {
-    Operand { name, required: false, takes_rest: true }
-}
-
-pub(super) const STALE: Flag =
+pub(super) const STALE: Switch =
     switch("stale", "use the answering node's own copy of the state, even without a leader");
-pub(super) const ALL: Flag = switch("all", "show all projects");
-pub(super) const YES: Flag = Flag {
-    short: Some('y'),
-    ..switch(
-        "yes",
-        "do not ask for confirmation; this overrides no refusal, and no question that needs its \
+pub(super) const ALL: Switch = switch("all", "show all projects");
+pub(super) const YES: Switch = switch(
+    "yes",
+    "do not ask for confirmation; this overrides no refusal, and no question that needs its \
          own flag or answer",
-    )
-};
-pub(super) const FOLLOW: Flag = Flag {
-    long: "follow",
-    short: Some('f'),
-    value: None,
-    choices: &[],
-    required: false,
-    help: "keep printing new entries",
-};
-pub(super) const PROFILE: Flag =
-    valued("profile", "NAME...", "also include the services with this profile");
-pub(super) const SHARE: Flag = valued(
+)
+.short('y');
+pub(super) const FOLLOW: Switch = switch("follow", "keep printing new entries").short('f');
+pub(super) const PROFILE: Repeated =
+    repeated("profile", "NAME...", "also include the services with this profile");
+pub(super) const SHARE: Repeated = repeated(
     "share",
     "NAME...",
     "let staging and production share this volume, path, host name or env file",
 );
-const RESET_OPTIONS: Flag = switch(
+pub(super) const RESET_OPTIONS: Switch = switch(
     "reset-options",
     "confirm that cluster.js no longer has the backup destination, or options that launch or end machines",
 );
-const ADD_PROTECTION: Flag = switch(
+pub(super) const ADD_PROTECTION: Switch = switch(
     "add-protection",
     "give a site that is open now the login or address list of its Traefik labels",
 );
-const SEND_FILES: Flag = valued(
+pub(super) const SEND_FILES: Repeated = repeated(
     "send-files",
     "PATH...",
     "upload this path even if a local run wrote its files, or a move from Docker left it on the server",
 );
-const SEND_VAR: Flag = valued(
+pub(super) const SEND_VAR: Repeated = repeated(
     "send-var",
     "NAME...",
     "send your value of this variable, even if the cluster has a newer one",
 );
-const REMOVE_VAR: Flag = valued(
+pub(super) const REMOVE_VAR: Repeated = repeated(
     "remove-var",
     "NAME...",
     "remove this variable from the cluster, if your folder no longer sets it",
 );
+#[rustfmt::skip]
 const OTHERS: &[Spec] = &[
-    Spec {
-        words: &["version"],
-        operands: &[],
-        flags: &[],
+    command! {
+        words: ["version"],
         summary: "print the version",
-        about: "",
-        parse: |_| Ok(Command::Version),
+        parse: Ok(Command::Version),
     },
-    Spec {
-        words: &["man"],
-        operands: &[],
-        flags: &[],
+    command! {
+        words: ["man"],
         summary: "print the manual page, as roff",
         about: "To read the page, run `disco man | man -l -`.",
-        parse: |_| Ok(Command::Manual),
+        parse: Ok(Command::Manual),
     },
-    Spec {
-        words: &["completions"],
-        operands: &[needs("SHELL")],
-        flags: &[],
+    command! {
+        words: ["completions"],
+        operands: [shell = needs("SHELL")],
         summary: "print the completion script for bash, zsh or fish",
         about: "For bash, run `disco completions bash > ~/.local/share/bash-completion/completions/disco`.
 
 For zsh, run `disco completions zsh > DIR/_disco`, where DIR is a folder in `$fpath`.
 
 For fish, run `disco completions fish > ~/.config/fish/completions/disco.fish`.",
-        parse: |w| match w.required(0).as_str() {
+        parse: match shell.as_str() {
             "bash" => Ok(Command::Completions(Shell::Bash)),
             "zsh" => Ok(Command::Completions(Shell::Zsh)),
             "fish" => Ok(Command::Completions(Shell::Fish)),
@@ -315,14 +305,12 @@ For fish, run `disco completions fish > ~/.config/fish/completions/disco.fish`."
                 .hint("they exist for bash, zsh and fish")),
         },
     },
-    Spec {
-        words: &["help"],
-        operands: &[may_have("COMMAND"), may_have("SUBCOMMAND")],
-        flags: &[],
+    command! {
+        words: ["help"],
+        operands: [first = may_have("COMMAND"), second = may_have("SUBCOMMAND")],
         summary: "explain a command",
-        about: "",
-        parse: |w| {
-            let words: Vec<String> = w.operands.clone();
+        parse: {
+            let words = Vec::from_iter(first.into_iter().chain(second));
             if words.is_empty() || find(&words).is_some() || is_group(&words) {
                 Ok(Command::Help(words))
             } else {
@@ -332,42 +320,56 @@ For fish, run `disco completions fish > ~/.config/fish/completions/disco.fish`."
     },
 ];
 
+pub(super) const DIR: Valued =
+    valued("dir", "D", "the project folder (default: $DISCO_DIR, or the current one)");
+pub(super) const LOCAL: Switch =
+    switch("local", "use this machine's node instead of the folder's server");
+pub(super) const SOCKET: Valued =
+    valued("socket", "PATH", "connect to a node on this machine through its control.sock");
+pub(super) const DISCOD: Valued = valued(
+    "discod",
+    "PATH",
+    "the discod program (default: $DISCO_DISCOD, or the one beside disco)",
+);
+pub(super) const BINARIES: Valued = valued(
+    "binaries",
+    "DIR",
+    "the folder with discod programs, like discod-aarch64 (default: $DISCO_BINARIES)",
+);
+pub(super) const PROJECT: Valued = valued(
+    "project",
+    "NAME",
+    "the project to use (default: the one that cluster.js names; /: the first project)",
+);
+pub(super) const JSON: Switch = switch("json", "print JSON (docs/reference/json.md)");
+pub(super) const VERBOSE: Switch =
+    switch("verbose", "on a terminal, keep each step and the full names, as in a pipe");
+
 /// The flags that every command takes.
 pub const GLOBAL: &[Flag] = &[
-    valued("dir", "D", "the project folder (default: $DISCO_DIR, or the current one)"),
-    switch("local", "use this machine's node instead of the folder's server"),
-    valued("socket", "PATH", "connect to a node on this machine through its control.sock"),
-    valued(
-        "discod",
-        "PATH",
-        "the discod program (default: $DISCO_DISCOD, or the one beside disco)",
-    ),
-    valued(
-        "binaries",
-        "DIR",
-        "the folder with discod programs, like discod-aarch64 (default: $DISCO_BINARIES)",
-    ),
-    valued(
-        "project",
-        "NAME",
-        "the project to use (default: the one that cluster.js names; /: the first project)",
-    ),
-    switch("json", "print JSON (docs/reference/json.md)"),
-    switch("verbose", "on a terminal, keep each step and the full names, as in a pipe"),
+    DIR.flag,
+    LOCAL.flag,
+    SOCKET.flag,
+    DISCOD.flag,
+    BINARIES.flag,
+    PROJECT.flag,
+    JSON.flag,
+    VERBOSE.flag,
 ];
+
+pub(super) const PROJECT_NAME: Valued =
+    valued("project-name", "NAME", "run the Compose file as this project").short('p');
+pub(super) const PROJECT_DIRECTORY: Valued = valued("project-directory", "D", "the same as --dir");
 
 /// The flags of Compose that come before the command, and apply only to that invocation.
 pub const COMPOSE: &[Flag] = &[
-    folder::FILE,
-    folder::ENV_FILE,
-    PROFILE,
-    Flag {
-        short: Some('p'),
-        ..valued("project-name", "NAME", "run the Compose file as this project")
-    },
-    valued("project-directory", "D", "the same as --dir"),
-    valued("progress", "HOW", "has no effect: progress bars appear only on a terminal"),
-    valued("ansi", "WHEN", "has no effect: set NO_COLOR to turn colours off"),
+    FILE.flag,
+    ENV_FILE.flag,
+    PROFILE.flag,
+    PROJECT_NAME.flag,
+    PROJECT_DIRECTORY.flag,
+    valued("progress", "HOW", "has no effect: progress bars appear only on a terminal").flag,
+    valued("ansi", "WHEN", "has no effect: set NO_COLOR to turn colours off").flag,
 ];
 
 /// All commands. `help.rs` puts them into groups.
@@ -390,13 +392,11 @@ pub fn commands() -> impl Iterator<Item = &'static Spec> {
 }
 
 /// Commands that only programs run. `--help` does not list them.
-const HIDDEN: &[Spec] = &[Spec {
-    words: &["__names"],
-    operands: &[needs("KIND")],
-    flags: &[],
+const HIDDEN: &[Spec] = &[command! {
+    words: ["__names"],
+    operands: [kind = needs("KIND")],
     summary: "",
-    about: "",
-    parse: |w| Ok(Command::Names(w.required(0))),
+    parse: Ok(Command::Names(kind)),
 }];
 
 /// Other words for a command. `volume backups` must not be taken for a misspelt `volume backup`.

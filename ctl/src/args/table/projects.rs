@@ -1,7 +1,10 @@
 //! The commands for projects: folders that share one cluster.
 
-use super::{Command, STALE, Spec, YES, may_have, needs, switch, valued};
-use crate::{args::spec::ParsedArguments, terminal::message::Failure};
+use super::{Command, STALE, Spec, YES};
+use crate::{
+    args::spec::{command, may_have, needs, switch, unless, valued},
+    terminal::message::Failure,
+};
 use disco_model::projects::deploy::DeployRequest;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,25 +30,24 @@ pub struct FetchArgs {
     pub yes: bool,
 }
 
+#[rustfmt::skip]
 pub const SPECS: &[Spec] = &[
-    Spec {
-        words: &["connect"],
-        operands: &[needs("FILE")],
-        flags: &[],
+    command! {
+        words: ["connect"],
+        operands: [file = needs("FILE")],
         summary: "connect this folder to a running cluster",
         about: "Use this command to manage a cluster from another machine, or from a CI job. First, an administrator runs
 `disco ca issue -`, which prints credentials as one line of text. FILE is a file that contains this line, or `-` to read it from
 standard input.",
-        parse: |w| Ok(Command::Connect(w.required(0))),
+        parse: Ok(Command::Connect(file)),
     },
-    Spec {
-        words: &["deploy"],
-        operands: &[],
-        flags: &[
-            switch("retry", "look for a new commit now, and deploy even one that has failed"),
-            valued("commit", "ID", "deploy this commit, and stay at it"),
-            switch("unpin", "follow the branch or tag again, after --commit or a rollback"),
-            switch("no-wait", "do not wait for the result"),
+    command! {
+        words: ["deploy"],
+        flags: [
+            retry = switch("retry", "look for a new commit now, and deploy even one that has failed"),
+            commit = valued("commit", "ID", "deploy this commit, and stay at it"),
+            unpin = switch("unpin", "follow the branch or tag again, after --commit or a rollback"),
+            wait = unless("no-wait", "do not wait for the result"),
         ],
         summary: "show or choose which git commit of a project is deployed",
         about: "The cluster can follow a git repository, and deploy each new commit by itself. To set this up, call cluster.deploy() in
@@ -53,90 +55,77 @@ the cluster.js of the folder from which you created the cluster.
 
 Without flags, the command shows the newest commit and the one that runs. The exit status is 1 if the last commit has failed to
 deploy, or if the cluster cannot fetch new commits.",
-        parse: deploy,
+        parse: {
+            let request = match (retry, commit, unpin) {
+                (false, None, false) => None,
+                (true, None, false) => Some(DeployRequest::Retry),
+                (false, Some(commit), false) => Some(DeployRequest::Pin(commit)),
+                (false, None, true) => Some(DeployRequest::Unpin),
+                _ => return Err(Failure::error("give only one of --retry, --commit and --unpin")),
+            };
+            Ok(Command::Deploy { request, wait })
+        },
     },
-    Spec {
-        words: &["project", "ls"],
-        operands: &[],
-        flags: &[STALE],
+    command! {
+        words: ["project", "ls"],
+        flags: [stale = STALE],
         summary: "list the projects that share the cluster",
         about: "The project of the folder from which you created the cluster has no name. It is called the first project, and is listed
 as `/`.",
-        parse: |w| Ok(Command::Project(ProjectCommand::Ls { stale: w.switch("stale") })),
+        parse: Ok(Command::Project(ProjectCommand::Ls { stale })),
     },
-    Spec {
-        words: &["project", "fetch"],
-        operands: &[may_have("NAME"), may_have("VERSION")],
-        flags: &[valued("to", "FOLDER", "write the files there, not into this folder"), YES],
+    command! {
+        words: ["project", "fetch"],
+        operands: [name = may_have("NAME"), number = may_have("VERSION")],
+        flags: [
+            to = valued("to", "FOLDER", "write the files there, not into this folder"),
+            yes = YES,
+        ],
         summary: "download a project's cluster.js and Compose files from the cluster",
         about: "The cluster stores the files that you apply, so you can get them back. The command asks before it replaces a local file,
 and lists the files that it cannot bring back, like .env.
 
 NAME is the project, by default that of the current folder. The project in whose folder you created the cluster has no name, so
 write `/` for it. VERSION is a version number that `disco history` lists, by default the one that is deployed now.",
-        parse: |w| {
-            Ok(Command::Project(ProjectCommand::Fetch(FetchArgs {
-                name: w.operand(0).map(str::to_owned),
-                version: w.operand(1).map(super::folder::version).transpose()?,
-                to: w.value("to").map(str::to_owned),
-                yes: w.switch("yes"),
-            })))
+        parse: {
+            let version = super::folder::version(number)?;
+            Ok(Command::Project(ProjectCommand::Fetch(FetchArgs { name, version, to, yes })))
         },
     },
-    Spec {
-        words: &["project", "rm"],
-        operands: &[needs("NAME")],
-        flags: &[YES],
+    command! {
+        words: ["project", "rm"],
+        operands: [name = needs("NAME")],
+        flags: [yes = YES],
         summary: "remove a project with its services and its entries in the key-value store",
         about: "The project's volumes and its folder on your machine are not deleted. Its secrets stay as long as the volumes or their
 backups exist.
 
 To create the project again, run `disco apply` in its folder. That does not bring back the entries that you had set by hand in the
 key-value store.",
-        parse: |w| {
-            Ok(Command::Project(ProjectCommand::Rm { name: w.required(0), yes: w.switch("yes") }))
-        },
+        parse: Ok(Command::Project(ProjectCommand::Rm { name, yes })),
     },
-    Spec {
-        words: &["hook", "ls"],
-        operands: &[],
-        flags: &[],
+    command! {
+        words: ["hook", "ls"],
         summary: "list the hooks and timers of cluster.js, with their last and next runs",
         about: "Hooks and timers are functions in cluster.js that the cluster calls on an event or on a schedule. To see what they have
 printed, run `disco logs cluster.js`.",
-        parse: |_| Ok(Command::Hook(HookCommand::Ls)),
+        parse: Ok(Command::Hook(HookCommand::Ls)),
     },
-    Spec {
-        words: &["hook", "run"],
-        operands: &[needs("HOOK")],
-        flags: &[valued("subject", "TEXT", "the `subject` of the event, for a hook of cluster.on()")],
+    command! {
+        words: ["hook", "run"],
+        operands: [hook = needs("HOOK")],
+        flags: [
+            subject = valued("subject", "TEXT", "the `subject` of the event, for a hook of cluster.on()"),
+        ],
         summary: "call a hook or timer now, and wait for its result",
         about: "Hooks and timers are functions in cluster.js that the cluster calls on an event or on a schedule. HOOK is the number that
 `disco hook ls` shows, or the name of the function.
 
 If the hook watches a key of the key-value store, it is called with the key's current value. Calling a timer by hand does not
 change the time of its next scheduled run.",
-        parse: |w| {
-            let subject = w.value("subject").unwrap_or_default().into();
-            Ok(Command::Hook(HookCommand::Run { hook: w.required(0), subject }))
-        },
+        parse: Ok(Command::Hook(HookCommand::Run { hook, subject: subject.unwrap_or_default() })),
     },
 ];
-
-fn deploy(words: &ParsedArguments) -> Result<Command, Failure> {
-    let pin = words.value("commit").map(|commit| DeployRequest::Pin(commit.into()));
-    let mut requests = [
-        words.switch("retry").then_some(DeployRequest::Retry),
-        pin,
-        words.switch("unpin").then_some(DeployRequest::Unpin),
-    ]
-    .into_iter()
-    .flatten();
-    match (requests.next(), requests.next()) {
-        (request, None) => Ok(Command::Deploy { request, wait: !words.switch("no-wait") }),
-        _ => Err(Failure::error("give only one of --retry, --commit and --unpin")),
-    }
-}
 
 #[cfg(test)]
 mod tests {

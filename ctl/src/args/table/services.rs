@@ -2,15 +2,14 @@
 
 use super::{
     ALL, Command, FOLLOW, STALE, Spec, YES,
-    everyday::{NO_COLOR, NO_DEPS, NODE, QUIET_PULL, node},
+    everyday::{NO_COLOR, NO_DEPS, NODE, QUIET_PULL, SERVICES},
     folder::NO_WAIT,
-    may_have, needs, switch, takes_rest, valued,
     volumes::{AT, BackupChoice, SNAPSHOT},
 };
 use crate::{
     args::{
-        spec::{Flag, ParsedArguments},
-        units::{self, Since},
+        spec::{Switch, command, many, may_have, needs, repeated, switch, unless, valued},
+        units::{Since, optional_time},
     },
     terminal::message::Failure,
 };
@@ -138,140 +137,107 @@ pub struct LogsArgs {
     pub requests: bool,
 }
 
-const NO_TERMINAL: Flag = Flag {
-    short: Some('T'),
-    ..switch("no-terminal", "give the program pipes, even if `disco` runs in a terminal")
-};
-const INTERACTIVE: Flag = Flag {
-    short: Some('i'),
-    ..switch("interactive", "has no effect: the program always gets your input")
-};
-const TTY: Flag = Flag {
-    short: Some('t'),
-    ..switch("tty", "has no effect: the program gets a terminal if `disco` runs in one")
-};
+const NO_TERMINAL: Switch =
+    unless("no-terminal", "give the program pipes, even if `disco` runs in a terminal").short('T');
+const INTERACTIVE: Switch =
+    switch("interactive", "has no effect: the program always gets your input").short('i');
+const TTY: Switch =
+    switch("tty", "has no effect: the program gets a terminal if `disco` runs in one").short('t');
 
+#[rustfmt::skip]
 pub const SPECS: &[Spec] = &[
-    Spec {
-        words: &["service", "ls"],
-        operands: &[],
-        flags: &[ALL, STALE],
+    command! {
+        words: ["service", "ls"],
+        flags: [all = ALL, stale = STALE],
         summary: "list the services",
-        about: "",
-        parse: |w| {
-            Ok(Command::Service(ServiceCommand::Ls {
-                all: w.switch("all"),
-                stale: w.switch("stale"),
-            }))
-        },
+        parse: Ok(Command::Service(ServiceCommand::Ls { all, stale })),
     },
-    Spec {
-        words: &["service", "inspect"],
-        operands: &[needs("SERVICE")],
-        flags: &[STALE],
+    command! {
+        words: ["service", "inspect"],
+        operands: [name = needs("SERVICE")],
+        flags: [stale = STALE],
         summary: "show a service, its variables, mounts, health check and tasks",
         about: "SERVICE is the name of a service in the current folder's project. In every command, you can name a service of another
 project with a prefix: `blog/web` is the service `web` of the project `blog`. The project in whose folder you created the
 cluster has no name, so its service `web` is `/web`.",
-        parse: |w| {
-            Ok(Command::Service(ServiceCommand::Inspect {
-                name: w.required(0),
-                stale: w.switch("stale"),
-            }))
-        },
+        parse: Ok(Command::Service(ServiceCommand::Inspect { name, stale })),
     },
-    Spec {
-        words: &["service", "scale"],
-        operands: &[needs("SERVICE"), needs("N")],
-        flags: &[NO_WAIT],
+    command! {
+        words: ["service", "scale"],
+        operands: [name = needs("SERVICE"), count = needs("N")],
+        flags: [wait = NO_WAIT],
         summary: "set how many tasks a service runs, until the next `disco apply`",
         about: "The command waits until N tasks run. `disco status` then marks the service as scaled by hand.",
-        parse: |w| {
-            Ok(Command::Service(ServiceCommand::Scale {
-                name: w.required(0),
-                replicas: replicas(w)?,
-                wait: !w.switch("no-wait"),
-            }))
+        parse: {
+            let replicas = replicas(&count)?;
+            Ok(Command::Service(ServiceCommand::Scale { name, replicas, wait }))
         },
     },
-    Spec {
-        words: &["service", "restart"],
-        operands: &[needs("SERVICE")],
-        flags: &[NO_WAIT],
+    command! {
+        words: ["service", "restart"],
+        operands: [name = needs("SERVICE")],
+        flags: [wait = NO_WAIT],
         summary: "replace a service's tasks, a few at a time",
         about: "Each container starts again on its node, and keeps its files. If a restarted task does not keep running, the remaining
 tasks are not restarted.",
-        parse: |w| {
-            Ok(Command::Service(ServiceCommand::Restart {
-                name: w.required(0),
-                wait: !w.switch("no-wait"),
-            }))
-        },
+        parse: Ok(Command::Service(ServiceCommand::Restart { name, wait })),
     },
-    Spec {
-        words: &["service", "update"],
-        operands: &[may_have("SERVICE")],
-        flags: &[switch("all", "all services of the project"), NO_WAIT],
+    command! {
+        words: ["service", "update"],
+        operands: [name = may_have("SERVICE")],
+        flags: [all = switch("all", "all services of the project"), wait = NO_WAIT],
         summary: "run the newest version of a service's image",
         about: "From time to time, a tag like `nginx:1` is updated to a newer image. This command replaces the tasks of SERVICE if its
 image has a newer version, and changes nothing else. `disco apply` does the same for all services.",
-        parse: update,
+        parse: if name.is_some() == all {
+            Err(Failure::error("`disco service update` needs the name of a service, or --all"))
+        } else {
+            Ok(Command::Service(ServiceCommand::Update { name, wait }))
+        },
     },
-    Spec {
-        words: &["service", "accept"],
-        operands: &[needs("SERVICE")],
-        flags: &[],
+    command! {
+        words: ["service", "accept"],
+        operands: [name = needs("SERVICE")],
         summary: "accept that a service no longer listens on a published port",
         about: "During an update, Disco waits until the new task listens on every published TCP port that the old task listened on. If
 such a port stays closed, the update stops at its deadline. Run this command if the new version has closed the port on purpose.",
-        parse: |w| Ok(Command::Service(ServiceCommand::Accept { name: w.required(0) })),
+        parse: Ok(Command::Service(ServiceCommand::Accept { name })),
     },
-    Spec {
-        words: &["service", "rollback"],
-        operands: &[needs("SERVICE")],
-        flags: &[NO_WAIT],
+    command! {
+        words: ["service", "rollback"],
+        operands: [name = needs("SERVICE")],
+        flags: [wait = NO_WAIT],
         summary: "run a service's previous version again, until the next `disco apply`",
-        about: "",
-        parse: |w| {
-            Ok(Command::Service(ServiceCommand::Rollback {
-                name: w.required(0),
-                wait: !w.switch("no-wait"),
-            }))
-        },
+        parse: Ok(Command::Service(ServiceCommand::Rollback { name, wait })),
     },
-    Spec {
-        words: &["service", "rm"],
-        operands: &[needs("SERVICE")],
-        flags: &[YES],
+    command! {
+        words: ["service", "rm"],
+        operands: [name = needs("SERVICE")],
+        flags: [yes = YES],
         summary: "stop and remove a service",
         about: "A service that cluster.js declares comes back with the next `disco apply`.",
-        parse: |w| {
-            Ok(Command::Service(ServiceCommand::Rm { name: w.required(0), yes: w.switch("yes") }))
-        },
+        parse: Ok(Command::Service(ServiceCommand::Rm { name, yes })),
     },
-    Spec {
-        words: &["logs"],
-        operands: &[super::everyday::SERVICES],
-        flags: &[
-            FOLLOW,
-            valued(
+    command! {
+        words: ["logs"],
+        operands: [services = SERVICES],
+        flags: [
+            follow = FOLLOW,
+            since = valued(
                 "since",
                 "TIME",
                 "only lines since TIME: 5m (5 minutes ago), 14:30 or '2026-12-22 14:30'",
             ),
-            valued("until", "TIME", "only lines before TIME"),
-            switch("no-log-prefix", "leave out the task and the node of each line"),
-            valued("task", "ID", "only this task: web.3, or 3"),
-            NODE,
-            Flag {
-                short: Some('n'),
-                ..valued("tail", "N", "only the newest N lines of each replica")
-            },
-            Flag { short: Some('t'), ..switch("times", "begin each line with its time") },
-            switch("timestamps", "the same as --times"),
-            NO_COLOR,
-            switch("requests", "show the latest requests to a public service instead"),
-            switch("build", "show how the project's commits were built and deployed instead"),
+            until = valued("until", "TIME", "only lines before TIME"),
+            no_prefix = switch("no-log-prefix", "leave out the task and the node of each line"),
+            task = valued("task", "ID", "only this task: web.3, or 3"),
+            node = NODE,
+            tail = valued("tail", "N", "only the newest N lines of each replica").short('n'),
+            times = switch("times", "begin each line with its time").short('t'),
+            timestamps = switch("timestamps", "the same as --times"),
+            _ = NO_COLOR,
+            requests = switch("requests", "show the latest requests to a public service instead"),
+            build = switch("build", "show how the project's commits were built and deployed instead"),
         ],
         summary: "print the output of services, from all nodes",
         about: "Without SERVICE, the command shows all services of the project. `disco logs cluster.js` shows what the hooks in
@@ -287,29 +253,47 @@ Absent devices are skipped. Without --node, --since or --tail, each device sends
 
 With -f, the command runs until you interrupt it or the service is removed. Without -f, the exit status is 1 if a part of the logs
 could not be read.",
-        parse: logs,
+        parse: {
+            let wanted = LogsArgs {
+                service: String::new(),
+                task,
+                follow,
+                since: optional_time(since)?,
+                until: optional_time(until)?,
+                no_prefix,
+                tail: tail.as_deref().filter(|text| *text != "all").map(line_count).transpose()?,
+                is_whole: tail.as_deref() == Some("all"),
+                node,
+                times: times || timestamps,
+                requests,
+            };
+            match (&services[..], build) {
+                ([], true) => Ok(Command::BuildLogs(wanted)),
+                (_, true) => Err(Failure::error("`--build` takes no service")
+                    .hint("name the project with `--project`")),
+                ([only], _) => Ok(Command::Logs(LogsArgs { service: only.clone(), ..wanted })),
+                _ if wanted.task.is_some() || requests => {
+                    Err(Failure::error("--task and --requests need exactly one SERVICE"))
+                }
+                _ => Ok(Command::LogsOfMany(services, wanted)),
+            }
+        },
     },
-    Spec {
-        words: &["exec"],
-        operands: &[needs("TASK"), takes_rest("COMMAND…")],
-        flags: &[
-            Flag { short: Some('d'), ..switch("detach", "leave the program running, and discard its output") },
-            INTERACTIVE,
-            TTY,
-            NO_TERMINAL,
-            NODE,
-            Flag {
-                short: Some('e'),
-                ..valued("env", "NAME=VALUE...", "set a variable; needs /bin/sh in the task")
-            },
-            Flag {
-                short: Some('w'),
-                ..valued("workdir", "DIR", "run it in this folder; needs /bin/sh in the task")
-            },
-            Flag {
-                short: Some('u'),
-                ..valued("user", "USER[:GROUP]", "run it as this user, by name or number")
-            },
+    command! {
+        words: ["exec"],
+        operands: [task = needs("TASK"), command = many("COMMAND…").takes_rest()],
+        flags: [
+            detach = switch("detach", "leave the program running, and discard its output").short('d'),
+            _ = INTERACTIVE,
+            _ = TTY,
+            terminal = NO_TERMINAL,
+            node = NODE,
+            env = repeated("env", "NAME=VALUE...", "set a variable; needs /bin/sh in the task")
+                .short('e'),
+            workdir = valued("workdir", "DIR", "run it in this folder; needs /bin/sh in the task")
+                .short('w'),
+            user = valued("user", "USER[:GROUP]", "run it as this user, by name or number")
+                .short('u'),
         ],
         summary: "run a program in the environment of a task (default: a shell)",
         about: "TASK is one task, like web.3, or a service, like web, for any of its tasks. Put the flags of `disco` before TASK,
@@ -320,15 +304,23 @@ program gets a terminal too. `disco` exits with the program's exit code.
 
 Processes that the program starts in the background keep running until the task stops. A program that you start with --detach also
 ends when Disco is upgraded on its node.",
-        parse: exec,
+        parse: {
+            if detach && command.is_empty() {
+                let failure = Failure::error("--detach needs a command");
+                return Err(failure.hint("write it after the task"));
+            }
+            check_user(user.as_deref())?;
+            let args = ExecArgs { task, command, terminal, user, env, workdir, detach, node };
+            Ok(Command::Exec(args))
+        },
     },
-    Spec {
-        words: &["top"],
-        operands: &[may_have("SERVICE")],
-        flags: &[
-            valued("since", "TIME", "show the history since TIME: 12h, 02:50 or '2026-12-22 02:50'"),
-            valued("until", "TIME", "end the history before TIME"),
-            NODE,
+    command! {
+        words: ["top"],
+        operands: [service = may_have("SERVICE")],
+        flags: [
+            since = valued("since", "TIME", "show the history since TIME: 12h, 02:50 or '2026-12-22 02:50'"),
+            until = valued("until", "TIME", "end the history before TIME"),
+            node = NODE,
         ],
         summary: "show how much memory and processor time nodes and tasks use",
         about: "Processor time is given in percent, where 100% is one fully used processor. For public services, the command also shows
@@ -340,17 +332,24 @@ result once.
 With --since, the command shows charts of the past instead, for SERVICE or for all services. They cover CPU, memory, requests,
 errors and latency, and give the times of peaks, deploys and restarts. The nodes keep one value per minute for seven days. The
 exit status is 1 if a node's history cannot be read.",
-        parse: top,
+        parse: match (optional_time(until)?, optional_time(since)?) {
+            (until, Some(since)) => {
+                Ok(Command::TopHistory(TopHistoryArgs { service, since, until, node }))
+            }
+            (None, None) if service.is_none() => Ok(Command::Top { node }),
+            (_, None) => Err(Failure::error("SERVICE and --until need --since")
+                .hint("add `--since 1h` for the last hour, or run `disco top` for all tasks now")),
+        },
     },
-    Spec {
-        words: &["cp"],
-        operands: &[needs("FROM"), needs("TO")],
-        flags: &[
-            Flag { short: Some('a'), ..switch("archive", "keep owners and extended attributes") },
-            Flag { short: Some('L'), ..switch("follow-link", "copy the target if FROM is a link") },
-            AT,
-            SNAPSHOT,
-            NODE,
+    command! {
+        words: ["cp"],
+        operands: [from = needs("FROM"), to = needs("TO")],
+        flags: [
+            archive = switch("archive", "keep owners and extended attributes").short('a'),
+            follow_link = switch("follow-link", "copy the target if FROM is a link").short('L'),
+            at = AT,
+            snapshot = SNAPSHOT,
+            node = NODE,
         ],
         summary: "copy a file or a folder to or from a task or a volume, or out of a backup",
         about: "disco cp web:/etc/app.conf .                 # from a service or a task, even a stopped one
@@ -364,55 +363,44 @@ Paths work as with `docker cp`. In a task, a path without a leading `/` is relat
 Files that you copy into a task belong to the task's user. Files that you copy into a volume belong to the owner of the folder
 that receives them. As an exception, files keep their owners if you copy them from a volume or a backup to another place in the
 cluster.",
-        parse: |w| {
-            let options = CopyOptions {
-                archive: w.switch("archive"),
-                follow_link: w.switch("follow-link"),
-                backup: BackupChoice::parse(w)?,
-                node: node(w),
-            };
-            Ok(Command::Copy { from: w.required(0), to: w.required(1), options })
+        parse: {
+            let backup = BackupChoice::parse(at, snapshot)?;
+            let options = CopyOptions { archive, follow_link, backup, node };
+            Ok(Command::Copy { from, to, options })
         },
     },
-    Spec {
-        words: &["run"],
-        operands: &[needs("SERVICE"), takes_rest("COMMAND…")],
-        flags: &[
-            INTERACTIVE,
-            TTY,
-            NO_TERMINAL,
-            Flag { short: Some('e'), ..valued("env", "NAME=VALUE...", "set a variable") },
-            Flag { short: Some('w'), ..valued("workdir", "DIR", "run it in this folder") },
-            Flag {
-                short: Some('u'),
-                ..valued("user", "USER[:GROUP]", "run it as this user, by name or number")
-            },
-            Flag {
-                short: Some('v'),
-                ..valued(
-                    "volume",
-                    "SOURCE:PATH...",
-                    "mount a path, or any volume of the project; only for a service of a Compose file",
-                )
-            },
-            valued("entrypoint", "PROGRAM", "run this program instead of the service's entrypoint and command"),
-            switch("privileged", "give the task all privileges on the node"),
-            Flag {
-                short: Some('P'),
-                ..switch("service-ports", "open the public ports of the service")
-            },
-            Flag {
-                short: Some('p'),
-                ..valued("publish", "PORT:PORT...", "open this port, for a service of a Compose file")
-            },
-            Flag { short: Some('d'), ..switch("detach", "print the name of the run, and leave it running") },
-            NO_DEPS,
-            YES,
-            switch("rm", "has no effect: the task is always removed"),
-            switch("build", "build even if no source has changed"),
-            switch("remove-orphans", "has no effect; accepted for compatibility with Compose"),
-            super::SHARE,
-            QUIET_PULL,
+    command! {
+        words: ["run"],
+        operands: [service = needs("SERVICE"), command = many("COMMAND…").takes_rest()],
+        flags: [
+            _ = INTERACTIVE,
+            _ = TTY,
+            terminal = NO_TERMINAL,
+            env = repeated("env", "NAME=VALUE...", "set a variable").short('e'),
+            workdir = valued("workdir", "DIR", "run it in this folder").short('w'),
+            user = valued("user", "USER[:GROUP]", "run it as this user, by name or number")
+                .short('u'),
+            volumes = repeated(
+                "volume",
+                "SOURCE:PATH...",
+                "mount a path, or any volume of the project; only for a service of a Compose file",
+            ).short('v'),
+            entrypoint = valued("entrypoint", "PROGRAM", "run this program instead of the service's entrypoint and command"),
+            privileged = switch("privileged", "give the task all privileges on the node"),
+            has_ports = switch("service-ports", "open the public ports of the service").short('P'),
+            publish = repeated(
+                "publish",
+                "PORT:PORT...",
+                "open this port, for a service of a Compose file",
+            ).short('p'),
+            detach = switch("detach", "print the name of the run, and leave it running").short('d'),
+            no_deps = NO_DEPS,
+            yes = YES,
+            _ = switch("rm", "has no effect: the task is always removed"),
+            rebuilds = switch("build", "build even if no source has changed"),
+            _ = switch("remove-orphans", "has no effect; accepted for compatibility with Compose"),
+            _ = super::SHARE,
+            _ = QUIET_PULL,
         ],
         summary: "run a program in a new task of a service, and remove the task",
         about: "The new task has the image, environment, secrets, volumes and links of SERVICE. It opens the service's public ports only
@@ -423,24 +411,36 @@ COMMAND replaces the service's command, but not its entrypoint. `disco` exits wi
 
 If SERVICE is in a Compose file, `disco run` reads the file as it is now, so you need not run `disco up` first. The services that
 SERVICE depends on are started. Existing tasks of SERVICE stay as they are.",
-        parse: run,
+        parse: {
+            check_user(user.as_deref())?;
+            let changes = RunChanges {
+                env,
+                user,
+                workdir,
+                entrypoint,
+                volumes,
+                privileged,
+                has_ports,
+                publish,
+                detach,
+            };
+            let args = RunArgs { service, command, terminal, no_deps, rebuilds, yes, changes };
+            Ok(Command::Run(args))
+        },
     },
-    Spec {
-        words: &["eval"],
-        operands: &[needs("EXPR")],
-        flags: &[],
+    command! {
+        words: ["eval"],
+        operands: [expression = needs("EXPR")],
         summary: "evaluate an expression against the live cluster",
         about: "Use this command to query or change the cluster with JavaScript, as in `disco eval 'cluster.nodes()'`. The expression
 runs on the cluster's leader, and can use `cluster` and everything that cluster.js exports. If the result is a promise, `disco`
 waits for its value.
 
 If EXPR begins with a dash, put `--` before it.",
-        parse: |w| Ok(Command::Eval(w.required(0))),
+        parse: Ok(Command::Eval(expression)),
     },
-    Spec {
-        words: &["repl"],
-        operands: &[],
-        flags: &[],
+    command! {
+        words: ["repl"],
         summary: "evaluate JavaScript against the live cluster, line by line",
         about: "The command opens a prompt with history and completion, which Ctrl-D closes. A line that begins with a space is not
 saved in the history. Without a terminal, the lines are read from standard input.
@@ -448,21 +448,11 @@ saved in the history. Without a terminal, the lines are read from standard input
 Each line is an expression, as for `disco eval`. A line can also declare variables for later lines, like
 `let nodes = await cluster.nodes()`. Each line is evaluated separately, with a copy of the variables, so later lines do not see a
 change like `nodes.pop()`. To keep a change, assign the new value to the variable.",
-        parse: |_| Ok(Command::Repl),
+        parse: Ok(Command::Repl),
     },
 ];
 
-fn update(words: &ParsedArguments) -> Result<Command, Failure> {
-    let name = words.operands.first().cloned();
-    let all = words.switch("all");
-    if name.is_some() == all {
-        return Err(Failure::error("`disco service update` needs the name of a service, or --all"));
-    }
-    Ok(Command::Service(ServiceCommand::Update { name, wait: !words.switch("no-wait") }))
-}
-
-fn replicas(words: &ParsedArguments) -> Result<u32, Failure> {
-    let text = words.required(1);
+fn replicas(text: &str) -> Result<u32, Failure> {
     let many = text.parse::<u32>().ok().filter(|n| *n as usize <= limits::TASKS_MAX);
     many.ok_or_else(|| {
         Failure::error(format!("`{text}` is not a valid number of tasks"))
@@ -470,107 +460,22 @@ fn replicas(words: &ParsedArguments) -> Result<u32, Failure> {
     })
 }
 
-fn run(w: &ParsedArguments) -> Result<Command, Failure> {
-    let changes = RunChanges {
-        env: w.values("env").to_vec(),
-        user: user(w)?,
-        workdir: w.value("workdir").map(str::to_owned),
-        entrypoint: w.value("entrypoint").map(str::to_owned),
-        volumes: w.values("volume").to_vec(),
-        privileged: w.switch("privileged"),
-        has_ports: w.switch("service-ports"),
-        publish: w.values("publish").to_vec(),
-        detach: w.switch("detach"),
-    };
-    let terminal = !w.switch("no-terminal");
-    let no_deps = w.switch("no-deps");
-    let yes = w.switch("yes");
-    Ok(Command::Run(RunArgs {
-        service: w.required(0),
-        command: w.rest(1),
-        terminal,
-        no_deps,
-        rebuilds: w.switch("build"),
-        yes,
-        changes,
-    }))
-}
-
-fn user(words: &ParsedArguments) -> Result<Option<String>, Failure> {
-    let user = words.value("user").map(str::to_owned);
+fn check_user(user: Option<&str>) -> Result<(), Failure> {
     // An empty name would mean root, and is usually a variable that is not set.
-    if let Some(wrong) = user
-        .as_ref()
-        .filter(|user| user.split(':').count() > 2 || user.split(':').any(str::is_empty))
+    if let Some(wrong) =
+        user.filter(|user| user.split(':').count() > 2 || user.split(':').any(str::is_empty))
     {
         return Err(Failure::error(format!("`{wrong}` is not a user"))
             .hint("write USER or USER:GROUP, like `www-data` or `33:33`"));
     }
-    Ok(user)
+    Ok(())
 }
 
-fn exec(words: &ParsedArguments) -> Result<Command, Failure> {
-    let detach = words.switch("detach");
-    if detach && words.rest(1).is_empty() {
-        return Err(Failure::error("--detach needs a command").hint("write it after the task"));
-    }
-    Ok(Command::Exec(ExecArgs {
-        detach,
-        node: node(words),
-        task: words.required(0),
-        command: words.rest(1),
-        terminal: !words.switch("no-terminal"),
-        user: user(words)?,
-        env: words.values("env").to_vec(),
-        workdir: words.value("workdir").map(str::to_owned),
-    }))
-}
-
-fn top(words: &ParsedArguments) -> Result<Command, Failure> {
-    let service = words.operand(0).map(str::to_owned);
-    let node = node(words);
-    let until = words.value("until").map(units::since).transpose()?;
-    match words.value("since").map(units::since).transpose()? {
-        Some(since) => Ok(Command::TopHistory(TopHistoryArgs { service, since, until, node })),
-        None if service.is_none() && until.is_none() => Ok(Command::Top { node }),
-        None => Err(Failure::error("SERVICE and --until need --since")
-            .hint("add `--since 1h` for the last hour, or run `disco top` for all tasks now")),
-    }
-}
-
-fn logs(words: &ParsedArguments) -> Result<Command, Failure> {
-    let since = words.value("since").map(units::since).transpose()?;
-    let tail = words.value("tail").filter(|text| *text != "all").map(|text| {
-        text.parse::<u32>().map_err(|_| {
-            Failure::error(format!("`{text}` is not a number of lines"))
-                .hint("give a whole number, or `all`")
-        })
-    });
-    let wanted = LogsArgs {
-        service: String::new(),
-        task: words.value("task").map(str::to_owned),
-        follow: words.switch("follow"),
-        since,
-        until: words.value("until").map(units::since).transpose()?,
-        no_prefix: words.switch("no-log-prefix"),
-        tail: tail.transpose()?,
-        is_whole: words.value("tail") == Some("all"),
-        node: node(words),
-        times: words.switch("times") || words.switch("timestamps"),
-        requests: words.switch("requests"),
-    };
-    match (&words.operands[..], words.switch("build")) {
-        ([], true) => Ok(Command::BuildLogs(wanted)),
-        (_, true) => {
-            Err(Failure::error("`--build` takes no service")
-                .hint("name the project with `--project`"))
-        }
-        ([service], _) => Ok(Command::Logs(LogsArgs { service: service.clone(), ..wanted })),
-        _ if wanted.task.is_some() || wanted.requests => {
-            Err(Failure::error("--task and --requests need exactly one SERVICE"))
-        }
-        (services, _) => Ok(Command::LogsOfMany(services.to_vec(), wanted)),
-    }
+fn line_count(text: &str) -> Result<u32, Failure> {
+    text.parse().map_err(|_| {
+        Failure::error(format!("`{text}` is not a number of lines"))
+            .hint("give a whole number, or `all`")
+    })
 }
 
 #[cfg(test)]

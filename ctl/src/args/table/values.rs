@@ -1,7 +1,8 @@
 //! The commands for the replicated keys and values, for secrets and for events.
 
-use super::{ALL, Command, FOLLOW, STALE, Spec, folder::NO_WAIT, may_have, needs, switch, valued};
-use crate::{args::spec::ParsedArguments, terminal::message::Failure};
+use super::{ALL, Command, FOLLOW, STALE, Spec, folder::NO_WAIT};
+use crate::args::spec::{command, many, may_have, needs, switch, valued};
+use crate::terminal::message::Failure;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KvCommand {
@@ -32,75 +33,58 @@ pub enum SecretCommand {
     Rm(String),
 }
 
+#[rustfmt::skip]
 pub const SPECS: &[Spec] = &[
-    Spec {
-        words: &["kv", "get"],
-        operands: &[needs("KEY")],
-        flags: &[switch("raw", "print only the value's bytes, without a trailing newline"), STALE],
+    command! {
+        words: ["kv", "get"],
+        operands: [key = needs("KEY")],
+        flags: [
+            raw = switch("raw", "print only the value's bytes, without a trailing newline"),
+            stale = STALE,
+        ],
         summary: "print a key's value",
         about: "The cluster has a key-value store, in which each project has its own keys. All `kv` commands use the keys of the current
 project. The exit status is 1 if the key does not exist.",
-        parse: |w| {
-            Ok(Command::Kv(KvCommand::Get {
-                key: w.required(0),
-                raw: w.switch("raw"),
-                stale: w.switch("stale"),
-            }))
-        },
+        parse: Ok(Command::Kv(KvCommand::Get { key, raw, stale })),
     },
-    Spec {
-        words: &["kv", "set"],
-        operands: &[needs("KEY"), needs("VALUE")],
-        flags: &[],
+    command! {
+        words: ["kv", "set"],
+        operands: [key = needs("KEY"), value = needs("VALUE")],
         summary: "set a key",
         about: "If VALUE is `-`, the value is read from standard input. If VALUE begins with a dash, put `--` before it.",
-        parse: |w| {
-            Ok(Command::Kv(KvCommand::Set {
-                key: w.required(0),
-                value: Some(w.required(1)).filter(|v| v != "-"),
-            }))
-        },
+        parse: Ok(Command::Kv(KvCommand::Set { key, value: Some(value).filter(|it| it != "-") })),
     },
-    Spec {
-        words: &["kv", "del"],
-        operands: &[needs("KEY")],
-        flags: &[],
+    command! {
+        words: ["kv", "del"],
+        operands: [key = needs("KEY")],
         summary: "delete a key",
         about: "The exit status is 1 if the key did not exist.",
-        parse: |w| Ok(Command::Kv(KvCommand::Del(w.required(0)))),
+        parse: Ok(Command::Kv(KvCommand::Del(key))),
     },
-    Spec {
-        words: &["kv", "ls"],
-        operands: &[may_have("PREFIX")],
-        flags: &[STALE],
+    command! {
+        words: ["kv", "ls"],
+        operands: [prefix = may_have("PREFIX")],
+        flags: [stale = STALE],
         summary: "list keys and values",
-        about: "",
-        parse: |w| {
-            Ok(Command::Kv(KvCommand::Ls {
-                prefix: w.operand(0).unwrap_or_default().to_owned(),
-                stale: w.switch("stale"),
-            }))
-        },
+        parse: Ok(Command::Kv(KvCommand::Ls { prefix: prefix.unwrap_or_default(), stale })),
     },
-    Spec {
-        words: &["kv", "watch"],
-        operands: &[needs("KEY")],
-        flags: &[],
+    command! {
+        words: ["kv", "watch"],
+        operands: [key = needs("KEY")],
         summary: "print a key's value now and at every change",
-        about: "",
-        parse: |w| Ok(Command::Kv(KvCommand::Watch(w.required(0)))),
+        parse: Ok(Command::Kv(KvCommand::Watch(key))),
     },
-    Spec {
-        words: &["secret", "set"],
-        operands: &[may_have("NAME")],
-        flags: &[
-            valued(
+    command! {
+        words: ["secret", "set"],
+        operands: [name = may_have("NAME")],
+        flags: [
+            env_file = valued(
                 "env-file",
                 "FILE",
                 "set one secret for each NAME=VALUE of this file, all at once; `-` is standard \
                  input",
             ),
-            NO_WAIT,
+            wait = NO_WAIT,
         ],
         summary: "set a secret, like a password, for the services that name it",
         about: "On a terminal, the command asks for the value. Otherwise it reads the value from standard input, and drops the trailing
@@ -115,63 +99,41 @@ the migration, for example to replace a leaked key while the database is down.
 
 The login for an image registry is also a secret. For example, run `disco secret set registry/ghcr.io` with USER:PASSWORD as the
 value.",
-        parse: secret_set,
+        parse: match (name, env_file) {
+            (Some(name), _) if name.contains('=') => Err(secret_on_command_line()),
+            (Some(name), None) => Ok(Command::Secret(SecretCommand::Set { name, wait })),
+            (None, Some(env_file)) => Ok(Command::Secret(SecretCommand::SetAll { env_file, wait })),
+            _ => Err(Failure::error("`disco secret set` needs either NAME or --env-file")),
+        },
     },
-    Spec {
-        words: &["secret", "rollback"],
-        operands: &[needs("NAME...")],
-        flags: &[NO_WAIT],
+    command! {
+        words: ["secret", "rollback"],
+        operands: [names = many("NAME...").required()],
+        flags: [wait = NO_WAIT],
         summary: "return secrets to their previous values",
         about: "Use this command to undo `disco secret set`. The cluster keeps one previous value of each secret, so a second rollback
 undoes the first.",
-        parse: |w| {
-            Ok(Command::Secret(SecretCommand::Rollback {
-                names: w.rest(0),
-                wait: !w.switch("no-wait"),
-            }))
-        },
+        parse: Ok(Command::Secret(SecretCommand::Rollback { names, wait })),
     },
-    Spec {
-        words: &["secret", "ls"],
-        operands: &[],
-        flags: &[STALE],
+    command! {
+        words: ["secret", "ls"],
+        flags: [stale = STALE],
         summary: "list the secrets and who uses them, without their values",
-        about: "",
-        parse: |w| Ok(Command::Secret(SecretCommand::Ls { stale: w.switch("stale") })),
+        parse: Ok(Command::Secret(SecretCommand::Ls { stale })),
     },
-    Spec {
-        words: &["secret", "rm"],
-        operands: &[needs("NAME")],
-        flags: &[],
+    command! {
+        words: ["secret", "rm"],
+        operands: [name = needs("NAME")],
         summary: "remove a secret that no service uses",
-        about: "",
-        parse: |w| Ok(Command::Secret(SecretCommand::Rm(w.required(0)))),
+        parse: Ok(Command::Secret(SecretCommand::Rm(name))),
     },
-    Spec {
-        words: &["events"],
-        operands: &[],
-        flags: &[ALL, FOLLOW, STALE],
+    command! {
+        words: ["events"],
+        flags: [all = ALL, follow = FOLLOW, stale = STALE],
         summary: "show what happened in the cluster and in this project",
-        about: "",
-        parse: |w| {
-            Ok(Command::Events {
-                all: w.switch("all"),
-                follow: w.switch("follow"),
-                stale: w.switch("stale"),
-            })
-        },
+        parse: Ok(Command::Events { all, follow, stale }),
     },
 ];
-
-fn secret_set(words: &ParsedArguments) -> Result<Command, Failure> {
-    let wait = !words.switch("no-wait");
-    Ok(Command::Secret(match (words.operand(0), words.value("env-file")) {
-        (Some(name), _) if name.contains('=') => return Err(secret_on_command_line()),
-        (Some(name), None) => SecretCommand::Set { name: name.into(), wait },
-        (None, Some(file)) => SecretCommand::SetAll { env_file: file.into(), wait },
-        _ => return Err(Failure::error("`disco secret set` needs either NAME or --env-file")),
-    }))
-}
 
 /// The error for a secret's value among the operands. It does not repeat the value, because the
 /// error may be written to the log of a CI job.

@@ -1,9 +1,9 @@
 //! The commands for volumes.
 
-use super::{Command, STALE, Spec, YES, may_have, needs, switch, valued};
+use super::{Command, STALE, Spec, YES};
 use crate::args::{
-    spec::{Flag, ParsedArguments},
-    units::{self, Since},
+    spec::{Switch, Valued, command, may_have, needs, switch, valued},
+    units::{Since, optional_time},
 };
 use crate::terminal::message::Failure;
 
@@ -94,9 +94,8 @@ pub struct BackupChoice {
 }
 
 impl BackupChoice {
-    pub(super) fn parse(w: &ParsedArguments) -> Result<BackupChoice, Failure> {
-        let at = w.value("at").map(units::since).transpose()?;
-        let snapshot = w.value("snapshot").map(str::to_owned);
+    pub(super) fn parse(at: Option<String>, snapshot: Option<String>) -> Result<Self, Failure> {
+        let at = optional_time(at)?;
         if at.is_some() && snapshot.is_some() {
             return Err(Failure::error("--at and --snapshot both choose a backup")
                 .hint("leave out one of them"));
@@ -106,63 +105,67 @@ impl BackupChoice {
 
     /// Returns the backup that `--backup`, `--at` or `--snapshot` selects, or `None` if none of
     /// these flags is given.
-    fn if_asked(w: &ParsedArguments) -> Result<Option<BackupChoice>, Failure> {
-        let choice = BackupChoice::parse(w)?;
-        Ok((w.switch("backup") || choice != BackupChoice::default()).then_some(choice))
+    fn if_asked(
+        newest: bool,
+        at: Option<String>,
+        snapshot: Option<String>,
+    ) -> Result<Option<Self>, Failure> {
+        let choice = BackupChoice::parse(at, snapshot)?;
+        Ok((newest || choice != BackupChoice::default()).then_some(choice))
     }
 }
 
-const BACKUP: Flag = switch("backup", "use the newest backup, and not the volume itself");
-pub(super) const AT: Flag = valued(
+const BACKUP: Switch = switch("backup", "use the newest backup, and not the volume itself");
+pub(super) const AT: Valued = valued(
     "at",
     "TIME",
     "use the last backup made at or before TIME: 3d (3 days ago), 14:30 or '2026-12-22 14:30'",
 );
-pub(super) const SNAPSHOT: Flag = valued(
+pub(super) const SNAPSHOT: Valued = valued(
     "snapshot",
     "ID",
     "use the backup with this id, as `disco volume copies` or restic shows it, or `latest`",
 );
 
+#[rustfmt::skip]
 pub const SPECS: &[Spec] = &[
-    Spec {
-        words: &["volume", "ls"],
-        operands: &[],
-        flags: &[STALE],
+    command! {
+        words: ["volume", "ls"],
+        flags: [stale = STALE],
         summary: "list the volumes, with their nodes and services",
         about: "A volume is a folder with data on one node. The services that use it run there.",
-        parse: |w| Ok(Command::Volume(VolumeCommand::Ls { stale: w.switch("stale") })),
+        parse: Ok(Command::Volume(VolumeCommand::Ls { stale })),
     },
-    Spec {
-        words: &["volume", "inspect"],
-        operands: &[needs("NAME")],
-        flags: &[],
+    command! {
+        words: ["volume", "inspect"],
+        operands: [name = needs("NAME")],
         summary: "show where a volume is, how much data it has, and who uses it",
-        about: "",
-        parse: |w| Ok(Command::Volume(VolumeCommand::Inspect { name: w.required(0) })),
+        parse: Ok(Command::Volume(VolumeCommand::Inspect { name })),
     },
-    Spec {
-        words: &["volume", "create"],
-        operands: &[needs("NAME")],
-        flags: &[valued("node", "NODE", "the node that gets the volume (default: the cluster chooses)"), YES],
+    command! {
+        words: ["volume", "create"],
+        operands: [name = needs("NAME")],
+        flags: [
+            node = valued("node", "NODE", "the node that gets the volume (default: the cluster chooses)"),
+            yes = YES,
+        ],
         summary: "create an empty volume",
         about: "Use it for a volume that a Compose file declares as `external`. Other volumes are created when their service first starts.
 The volume gets the image's files when a service first mounts it. If the volume exists, nothing changes.
 
 Like `disco up`, this command creates the folder's cluster if there is none yet.",
-        parse: |w| {
-            let node = w.value("node").map(str::to_owned);
-            Ok(Command::Volume(VolumeCommand::Create { name: w.required(0), node, yes: w.switch("yes") }))
-        },
+        parse: Ok(Command::Volume(VolumeCommand::Create { name, node, yes })),
     },
-    Spec {
-        words: &["volume", "import"],
-        operands: &[needs("NAME"), needs("FROM")],
-        flags: &[valued(
-            "node",
-            "NODE",
-            "the node that gets the data (default: the cluster chooses)",
-        )],
+    command! {
+        words: ["volume", "import"],
+        operands: [name = needs("NAME"), from = needs("FROM")],
+        flags: [
+            node = valued(
+                "node",
+                "NODE",
+                "the node that gets the data (default: the cluster chooses)",
+            ),
+        ],
         summary: "fill a new volume from a folder, a Docker volume or an archive",
         about: "disco volume import data ./data          # fill the volume `data` from a local folder
 disco volume import data docker:app_data # from the Docker volume `app_data`
@@ -174,19 +177,12 @@ NAME may be the volume's name in the Compose file. To move a whole stack from Do
 
 An import preserves numeric owners, file modes and links. It also preserves ACLs and `user.*` attributes, unless the source is a
 Docker volume. To read files of other users, run the command as root.",
-        parse: |w| {
-            let node = w.value("node").map(str::to_owned);
-            Ok(Command::Volume(VolumeCommand::Import {
-                name: w.required(0),
-                from: w.required(1),
-                node,
-            }))
-        },
+        parse: Ok(Command::Volume(VolumeCommand::Import { name, from, node })),
     },
-    Spec {
-        words: &["volume", "export"],
-        operands: &[needs("NAME"), needs("TO")],
-        flags: &[BACKUP, AT, SNAPSHOT],
+    command! {
+        words: ["volume", "export"],
+        operands: [name = needs("NAME"), to = needs("TO")],
+        flags: [newest = BACKUP, at = AT, snapshot = SNAPSHOT],
         summary: "write all files of a volume or of a backup into a new folder or an archive",
         about: "disco volume export data ./data          # write the volume `data` into a new local folder
 disco volume export data - > data.tar    # write it as a tar archive
@@ -196,27 +192,27 @@ backup with --backup.
 
 An export to a folder keeps owners and extended attributes only if you run the command as root. `disco volume import` can read
 both the folder and the archive.",
-        parse: |w| {
-            let backup = BackupChoice::if_asked(w)?;
-            Ok(Command::Export { name: w.required(0), to: w.required(1), backup })
+        parse: {
+            let backup = BackupChoice::if_asked(newest, at, snapshot)?;
+            Ok(Command::Export { name, to, backup })
         },
     },
-    Spec {
-        words: &["volume", "files"],
-        operands: &[needs("NAME"), may_have("PATH")],
-        flags: &[BACKUP, AT, SNAPSHOT],
+    command! {
+        words: ["volume", "files"],
+        operands: [name = needs("NAME"), path = may_have("PATH")],
+        flags: [newest = BACKUP, at = AT, snapshot = SNAPSHOT],
         summary: "list the files of a volume or of a backup",
         about: "With PATH, the command lists only the files below that path. To fetch one file from the newest backup, run
 `disco cp NAME@backup:PATH .`.",
-        parse: |w| {
-            let path = w.operands.get(1).cloned().unwrap_or_default();
-            Ok(Command::ListFiles { name: w.required(0), path, backup: BackupChoice::if_asked(w)? })
+        parse: {
+            let backup = BackupChoice::if_asked(newest, at, snapshot)?;
+            Ok(Command::ListFiles { name, path: path.unwrap_or_default(), backup })
         },
     },
-    Spec {
-        words: &["volume", "rm"],
-        operands: &[needs("NAME")],
-        flags: &[YES],
+    command! {
+        words: ["volume", "rm"],
+        operands: [name = needs("NAME")],
+        flags: [yes = YES],
         summary: "put a volume into the trash; its data is deleted after 7 days",
         about: "A service that uses the volume restarts with an empty one. To undo the removal, run `disco volume restore`, which works
 as long as the volume's data or backups exist.
@@ -228,25 +224,23 @@ stored on it.
 
 A volume with the option `disk` is stored on a separate AWS disk, so it does not keep the cluster from removing a node. Removing
 such a volume does not end the disk's cost: AWS charges for the disk until the volume's data is deleted from the trash.",
-        parse: |w| {
-            Ok(Command::Volume(VolumeCommand::Rm { name: w.required(0), yes: w.switch("yes") }))
-        },
+        parse: Ok(Command::Volume(VolumeCommand::Rm { name, yes })),
     },
-    Spec {
-        words: &["volume", "restore"],
-        operands: &[needs("NAME")],
-        flags: &[
-            valued(
+    command! {
+        words: ["volume", "restore"],
+        operands: [name = needs("NAME")],
+        flags: [
+            to = valued(
                 "to",
                 "NODE",
                 "the node that gets the backup (default: the volume's node; if that node is lost, \
                  the one with the backup)",
             ),
-            valued("as", "NEW", "restore the backup as a separate volume with this name"),
-            AT,
-            SNAPSHOT,
-            valued("from", "FROM", "instead of a backup: a local folder, docker:VOLUME, or ebs:DISK_ID"),
-            YES,
+            new_name = valued("as", "NEW", "restore the backup as a separate volume with this name"),
+            at = AT,
+            snapshot = SNAPSHOT,
+            from = valued("from", "FROM", "instead of a backup: a local folder, docker:VOLUME, or ebs:DISK_ID"),
+            yes = YES,
         ],
         summary: "bring back a volume from the trash, or restore it from a backup",
         about: "disco volume restore data --to n3        # restore onto the node n3, if the volume's node is lost
@@ -262,43 +256,30 @@ of the trash if you choose a node (--to), a new name (--as), or a particular bac
 
 If you restore over an existing volume, its old data goes into the trash on its node. After a restore from a backup, the old data
 stays there until you delete it. After an import with --from, such as from a local folder, it stays for 7 days.",
-        parse: |w| {
-            let [to, new_name, snapshot] =
-                ["to", "as", "snapshot"].map(|flag| w.value(flag).map(str::to_owned));
-            let at = w.value("at").map(units::since).transpose()?;
-            if snapshot.is_some() && (at.is_some() || w.value("from").is_some()) {
+        parse: {
+            let at = optional_time(at)?;
+            if snapshot.is_some() && (at.is_some() || from.is_some()) {
                 return Err(Failure::error(
                     "--snapshot chooses a backup, so it goes with neither --at nor --from",
                 )
                 .hint("leave out one of them"));
             }
-            if let Some(from) = w.value("from").map(str::to_owned) {
-                if at.is_some() {
-                    return Err(Failure::error("--at chooses a backup, but --from takes a folder")
-                        .hint("leave out one of them"));
-                }
-                let name = new_name.unwrap_or_else(|| w.required(0));
-                return Ok(Command::Volume(VolumeCommand::Refill {
-                    name,
-                    from,
-                    to,
-                    yes: w.switch("yes"),
-                }));
+            if at.is_some() && from.is_some() {
+                return Err(Failure::error("--at chooses a backup, but --from takes a folder")
+                    .hint("leave out one of them"));
             }
-            Ok(Command::Volume(VolumeCommand::Restore {
-                name: w.required(0),
-                to,
-                new_name,
-                at,
-                snapshot,
-                yes: w.switch("yes"),
+            Ok(Command::Volume(match from {
+                Some(from) => {
+                    VolumeCommand::Refill { name: new_name.unwrap_or(name), from, to, yes }
+                }
+                None => VolumeCommand::Restore { name, to, new_name, at, snapshot, yes },
             }))
         },
     },
-    Spec {
-        words: &["volume", "move"],
-        operands: &[needs("NAME"), needs("NODE")],
-        flags: &[YES],
+    command! {
+        words: ["volume", "move"],
+        operands: [name = needs("NAME"), node = needs("NODE")],
+        flags: [yes = YES],
         summary: "move a volume and its services to another node",
         about: "The services stop until the new node has all data, so no write is lost. Their other volumes move too. If the move fails,
 the services continue on the old node. If it succeeds, the old data is deleted after 7 days.
@@ -312,18 +293,12 @@ same zone.
 A volume with the option `mirrors` has a live copy, its mirror, on a second node. To move such a volume, Disco first makes NODE
 the mirror in place of that second node, while the services run. When NODE has caught up, the roles are swapped: the services
 restart on NODE, and the node that they left holds the mirror.",
-        parse: |w| {
-            Ok(Command::Volume(VolumeCommand::Move {
-                name: w.required(0),
-                node: w.required(1),
-                yes: w.switch("yes"),
-            }))
-        },
+        parse: Ok(Command::Volume(VolumeCommand::Move { name, node, yes })),
     },
-    Spec {
-        words: &["volume", "promote"],
-        operands: &[needs("NAME"), needs("NODE")],
-        flags: &[YES],
+    command! {
+        words: ["volume", "promote"],
+        operands: [name = needs("NAME"), node = needs("NODE")],
+        flags: [yes = YES],
         summary: "choose which node's copy of a mirrored volume to keep",
         about: "A mirrored volume has its data on two nodes. If the cluster cannot tell that either node has all writes, the volume waits.
 This command continues with the data on NODE, which must be one of the two, and loses the writes that only the other node has. To
@@ -331,34 +306,22 @@ lose nothing, bring both nodes back instead.
 
 You can also use the command if the two copies of a mirrored volume differ. The volume's services then restart on NODE, and the
 data on NODE replaces that on the other node.",
-        parse: |w| {
-            Ok(Command::Volume(VolumeCommand::Promote {
-                name: w.required(0),
-                node: w.required(1),
-                yes: w.switch("yes"),
-            }))
-        },
+        parse: Ok(Command::Volume(VolumeCommand::Promote { name, node, yes })),
     },
-    Spec {
-        words: &["volume", "rename"],
-        operands: &[needs("NAME"), needs("NEW")],
-        flags: &[YES],
+    command! {
+        words: ["volume", "rename"],
+        operands: [name = needs("NAME"), to = needs("NEW")],
+        flags: [yes = YES],
         summary: "give a volume and its backups another name",
         about: "No data is transferred. Services that use the old name stop, and wait until you have changed the name in your
 configuration and run `disco apply`. If another volume is already called NEW, that volume goes into the trash, as with
 `disco volume rm`.",
-        parse: |w| {
-            Ok(Command::Volume(VolumeCommand::Rename {
-                name: w.required(0),
-                to: w.required(1),
-                yes: w.switch("yes"),
-            }))
-        },
+        parse: Ok(Command::Volume(VolumeCommand::Rename { name, to, yes })),
     },
-    Spec {
-        words: &["volume", "forget"],
-        operands: &[needs("NAME")],
-        flags: &[YES],
+    command! {
+        words: ["volume", "forget"],
+        operands: [name = needs("NAME")],
+        flags: [yes = YES],
         summary: "delete old backups of a volume before they expire",
         about: "If you have removed the volume, the command deletes all its backups. It asks for confirmation, because this cannot be
 undone.
@@ -366,38 +329,36 @@ undone.
 A volume's backups are stored in repositories, which are folders on a node or in a bucket. A volume usually has one, and gets
 another if that one is damaged or the backups' destination changes. If the volume still exists, the command makes a new backup,
 keeps the whole repository with the newest intact backup, and deletes the older repositories.",
-        parse: |w| {
-            Ok(Command::Volume(VolumeCommand::Forget { name: w.required(0), yes: w.switch("yes") }))
-        },
+        parse: Ok(Command::Volume(VolumeCommand::Forget { name, yes })),
     },
-    Spec {
-        words: &["volume", "copies"],
-        operands: &[may_have("NAME")],
-        flags: &[],
+    command! {
+        words: ["volume", "copies"],
+        operands: [name = may_have("NAME")],
         summary: "list the backups of a volume, or of all volumes, the oldest first",
         about: "The times are in this machine's time zone. To restore one of the backups, run `disco volume restore NAME --at TIME`.
 
 `disco volume backups` is another name for this command.",
-        parse: |w| Ok(Command::Volume(VolumeCommand::Copies { name: w.operand(0).map(str::to_owned) })),
+        parse: Ok(Command::Volume(VolumeCommand::Copies { name })),
     },
-    Spec {
-        words: &["volume", "password"],
-        operands: &[needs("NAME")],
-        flags: &[switch("saved", "confirm that you have saved the password elsewhere, so that `disco status` stops warning")],
+    command! {
+        words: ["volume", "password"],
+        operands: [name = needs("NAME")],
+        flags: [
+            saved = switch("saved", "confirm that you have saved the password elsewhere, so that `disco status` stops warning"),
+        ],
         summary: "show the password of a volume's backups, for the program `restic`",
         about: "With this password, restic can read the volume's backups even if the cluster is lost (docs/reference/backups.md). You
 need to save it only once, because it stays the same for all later backups of the volume.
 
 The backups are in a bucket, in a backup folder that you have configured, or in the folder copies/NUMBER of a node's data directory.",
-        parse: |w| {
-            let saved = w.switch("saved");
-            Ok(Command::Volume(VolumeCommand::Password { name: w.required(0), saved }))
-        },
+        parse: Ok(Command::Volume(VolumeCommand::Password { name, saved })),
     },
-    Spec {
-        words: &["volume", "accept"],
-        operands: &[may_have("NAME")],
-        flags: &[switch("failover", "in place of NAME: all volumes that an automatic failover (`on_loss`) has restored")],
+    command! {
+        words: ["volume", "accept"],
+        operands: [name = may_have("NAME")],
+        flags: [
+            failover = switch("failover", "in place of NAME: all volumes that an automatic failover (`on_loss`) has restored"),
+        ],
         summary: "acknowledge that a volume or a host path has lost data",
         about: "When a volume loses data, `disco status` reports a problem until you run this command. If the volume has shrunk
 suddenly, Disco also keeps its earlier backups from expiring until then.
@@ -412,18 +373,18 @@ that path as NAME to start the service with whatever files are at the path now.
 
 If a folder that services mount read-only has different files on different nodes, give its path as NAME to let tasks use those
 copies as they are.",
-        parse: |w| match (w.operand(0), w.switch("failover")) {
-            (Some(name), false) => Ok(Command::Volume(VolumeCommand::Accept { name: name.into() })),
+        parse: match (name, failover) {
+            (Some(name), false) => Ok(Command::Volume(VolumeCommand::Accept { name })),
             (None, true) => Ok(Command::Volume(VolumeCommand::AcceptFailover)),
             _ => Err(Failure::error("`disco volume accept` needs either NAME or --failover")),
         },
     },
-    Spec {
-        words: &["volume", "backup"],
-        operands: &[needs("NAME")],
-        flags: &[
-            valued("to", "NODE", "the node that gets the backup (default: the cluster chooses)"),
-            switch(
+    command! {
+        words: ["volume", "backup"],
+        operands: [name = needs("NAME")],
+        flags: [
+            to = valued("to", "NODE", "the node that gets the backup (default: the cluster chooses)"),
+            accept = switch(
                 "accept",
                 "the volume has lost its data on purpose: let the older backups expire",
             ),
@@ -437,13 +398,7 @@ backups, you must start its first backup yourself.
 
 The services that use the volume are paused for a moment, so that the saved files are consistent. The volumes of linked services,
 such as an application's database, are backed up too. After the first backup, only changes are transferred.",
-        parse: |w| {
-            Ok(Command::Volume(VolumeCommand::Backup {
-                name: w.required(0),
-                to: w.value("to").map(str::to_owned),
-                accept: w.switch("accept"),
-            }))
-        },
+        parse: Ok(Command::Volume(VolumeCommand::Backup { name, to, accept })),
     },
 ];
 
