@@ -291,7 +291,7 @@ impl ClusterSession {
         message: impl AsRef<str>,
     ) -> Result<Exit, Failure> {
         if !self.out.json {
-            self.out.say(names::shown(message.as_ref()));
+            self.out.say(message);
         }
         at(self.out, reply).map(|()| Exit::Done)
     }

@@ -1,6 +1,9 @@
 //! Summarizes devices, of which a cluster may have too many to list.
 
-use crate::terminal::text::{counted, plain};
+use crate::terminal::{
+    names::shown,
+    text::{counted, plain},
+};
 use proto::{states::NodeState, v1};
 
 /// Overviews list the devices, or their tasks, only if there are at most this many.
@@ -51,7 +54,7 @@ pub fn lag(service: &v1::Service) -> Option<String> {
 /// its version.
 pub fn left_behind(service: &v1::Service) -> Vec<String> {
     let Some(devices) = &service.devices else { return Vec::new() };
-    let name = &service.name;
+    let name = shown(&service.name);
     let mut lines = Vec::new();
     if devices.absent > 0 {
         let absent = counted(devices.absent as usize, "absent device");
@@ -87,7 +90,7 @@ pub fn summarize_tasks(services: &mut Vec<v1::Service>) -> String {
     let is_large = |it: &mut v1::Service| it.devices.is_some() && it.tasks.len() > LISTED_MAX;
     let line = |service: v1::Service| {
         let lag = lag(&service).map(|lag| format!("; {lag}")).unwrap_or_default();
-        let name = plain(&crate::terminal::names::shown(&service.name));
+        let name = plain(&shown(&service.name));
         let online = counted(service.desired as usize, "online device");
         format!("{name} runs on {} of {online}{lag}\n", service.running)
     };

@@ -46,30 +46,31 @@ pub fn lines(changes: &[v1::PlannedChange], paint: Paint) -> String {
 fn rewrite_in_compose_notation(line: &mut v1::PlannedChange) {
     use PlannedChange::*;
     // The protobuf `line` has display text (`subject`, `detail`) and the encoded change (`coded`).
-    // Decode the change to find the parts of the text to replace. `names::shown` shortens names.
-    let Some(encoded) = &line.coded else { return };
-    let notes = match PlannedChange::read(&encoded.into()) {
-        Some(ServiceAdded { notes, .. }) => notes,
-        Some(ServiceChanged { options, changes, notes, .. }) => {
-            for (option, change) in options.iter().zip(&changes) {
-                if let Some(rewritten) = option_change_in_compose_notation(option, change) {
-                    line.detail = line.detail.replacen(change, &rewritten, 1);
-                }
-            }
-            notes
-        }
-        Some(ServiceRemoved { .. } | UserChanges { .. }) => Vec::new(),
-        Some(SecretsChanged { .. }) => {
-            line.detail = names::shown(&line.detail);
-            return;
-        }
-        _ => return,
+    let Some(mut decoded) = line.coded.as_ref().and_then(|it| PlannedChange::read(&it.into()))
+    else {
+        return;
     };
-
-    // Shorten the service names in the subject, and in the notes within the detail text.
-    line.subject = names::shown(&line.subject);
-    for note in notes {
-        line.detail = line.detail.replacen(&note, &names::shown(&note), 1);
+    if let ServiceChanged { options, changes, .. } = &decoded {
+        // The detail may be the leader's summary, so edit it instead of formatting it again.
+        for (option, change) in options.iter().zip(changes) {
+            if let Some(rewritten) = option_change_in_compose_notation(option, change) {
+                line.detail = line.detail.replacen(change, &rewritten, 1);
+            }
+        }
+    }
+    match &mut decoded {
+        ServiceAdded { service, .. }
+        | ServiceChanged { service, .. }
+        | ServiceRemoved { service, .. }
+        | UserChanges { service, .. } => {
+            *service = names::shown(service);
+            line.subject = decoded.subject();
+        }
+        SecretsChanged { restarts, .. } => {
+            restarts.iter_mut().for_each(|service| *service = names::shown(service));
+            line.detail = decoded.detail();
+        }
+        _ => {}
     }
 }
 
@@ -84,10 +85,9 @@ fn option_change_in_compose_notation(option: &str, change: &str) -> Option<Strin
         // Put the published port first in each mapping: `80=8080` becomes `8080:80`.
         return Some(Vec::from_iter(change.split(' ').map(published_first)).join(" "));
     }
-    // The values of these two options are service names. `names::shown` shortens each service name
-    // that it finds in a text.
+    // The values of these two options are service names.
     if matches!(option, "restart.with" | "place.avoid") {
-        return Some(names::shown(change));
+        return Some(Vec::from_iter(change.split(' ').map(names::shown)).join(" "));
     }
 
     // The option `after.NAME` makes a service wait for the service NAME, like `depends_on`.

@@ -437,7 +437,7 @@ pub fn task_list(
                 name_of(&task.node, nodes),
                 &task.restarts.to_string(),
                 &ports(task),
-                &names::shown(&note),
+                &note,
             ]);
         }
 
@@ -460,7 +460,7 @@ pub fn task_list(
                 "-",
                 "-",
                 "",
-                &names::shown(&note(service)),
+                &names::in_condition(&note(service), service),
             ]);
         }
     }

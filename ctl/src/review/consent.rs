@@ -13,7 +13,6 @@ use crate::{
     render::plan::lines,
     terminal::{
         message::Failure,
-        names,
         out::Out,
         prompt::ask,
         text::{Paint, plain},
@@ -66,7 +65,7 @@ impl Consent {
             match concern.message {
                 Message::Remark(_) => self.out.say(text),
                 Message::Warning(_) | Message::Failure(_) => {
-                    self.out.say(format!("warning: {}", names::shown(&text)))
+                    self.out.say(format!("warning: {text}"))
                 }
                 Message::Line(_) | Message::Implied(_) | Message::Question(_) => {}
             }
@@ -148,9 +147,7 @@ impl Consent {
     /// question unless it was accepted before.
     pub async fn accepts(&mut self, concern: &Concern) -> Result<bool, Failure> {
         let agrees = self.is_already_accepted(concern)
-            || self
-                .ask(concern.answer(self.caller), &names::shown(&concern.message.text()))
-                .await?;
+            || self.ask(concern.answer(self.caller), &concern.message.text()).await?;
         if agrees {
             self.accepted.push(concern.clone());
         }

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     folder::modules::{DO_WITHOUT, Draft},
     render::plan::service,
-    terminal::message::Failure,
+    terminal::{message::Failure, names::shown},
 };
 use disco_model::{projects::plan_line::PlannedChange, services::image::is_database};
 use proto::wire::to_proto::planned;
@@ -145,8 +145,13 @@ fn add_notices(plan: &Plan, draft: &Draft, add: &mut impl FnMut(Guard, Message))
     if let Some(backups) = &plan.backups {
         add(Guard::Notice, Message::Remark(backups.clone()));
     }
+    let services = Vec::from_iter(plan.lines.iter().filter_map(|line| service(&line.shown)));
     for warning in &plan.reply.warnings {
-        add(Guard::Notice, Message::Warning(warning.clone()));
+        // The cluster sends a warning as finished text, in which it quotes the names of services.
+        let warning = services.iter().fold(warning.clone(), |text, name| {
+            text.replace(&format!("`{name}`"), &format!("`{}`", shown(name)))
+        });
+        add(Guard::Notice, Message::Warning(warning));
     }
     if !plan.kept_options.is_empty() {
         let options = plan.kept_options.clone();
@@ -301,7 +306,7 @@ pub fn moved_tags(plan: &Plan, intent: &Intent) -> Vec<(String, Concern)> {
         services_by_tag.entry(tag).or_default().insert(service);
     }
     let concerns = services_by_tag.into_iter().filter_map(|(tag, services)| {
-        let services = Vec::from_iter(services).join(" and ");
+        let services = Vec::from_iter(services.into_iter().map(shown)).join(" and ");
         let text = format!("{tag} now points to a newer image. Run it on the data of {services}?");
         let guard = if is_database(tag) { Guard::DatabaseTagMoved } else { Guard::TagMoved };
         Some((tag.clone(), guard.concern(intent.command, Message::Question(text))?))

@@ -201,11 +201,10 @@ impl Failure {
         redact::error(&line)
     }
 
-    /// Shortens the service names in all texts of this failure for compact output, so that
-    /// `shop-web` becomes `web`. Use it only for failures that are about services.
-    pub fn with_shown_names(mut self) -> Failure {
-        for text in self.causes.iter_mut().chain(&mut self.hint).chain([&mut self.what]) {
-            *text = super::names::shown(text);
+    /// Shortens the name of `service` in this failure, which the cluster has worded.
+    pub fn with_shown_name(mut self, service: &str) -> Failure {
+        for text in self.causes.iter_mut().chain([&mut self.what]) {
+            *text = super::names::within(text, &[service.to_owned()]);
         }
         self
     }

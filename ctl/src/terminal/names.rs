@@ -1,15 +1,16 @@
 //! Shortens service names in compact output: `shop-web` and `shop/shop-web` become `web`, as in the
 //! Compose file. Other output keeps the full names.
+//!
+//! A caller shortens a name before it formats its message, because only the caller knows that the
+//! name is that of a service: a volume may have the same one. A suggested command keeps the full
+//! name, except for `disco logs` and `disco service`.
 
-use disco_model::base::spelling::nearest;
+use disco_model::{base::spelling::nearest, services::condition::Reason};
+use proto::v1;
 use std::{
     collections::BTreeMap,
     sync::{Mutex, MutexGuard},
 };
-
-/// Kinds of things that may have the same name as a service. A name that follows one of these words
-/// is not shortened.
-const OTHER_KINDS: [&str; 5] = ["volume", "secret", "image", "host", "network"];
 
 static SHORT_NAMES: Mutex<ShortNames> = Mutex::new(ShortNames(BTreeMap::new()));
 
@@ -26,10 +27,37 @@ pub fn reserve(name: &str) {
     known().0.retain(|long, short| short != name || long.rsplit('/').next() == Some(name));
 }
 
-/// Shortens the names of services and tasks in `text`. Use this only on Disco's own messages,
-/// because logs and users' values must be shown unchanged.
-pub fn shown(text: &str) -> String {
-    known().in_text(text)
+/// Returns the short form of the name of a service, or of a task like `shop-web.3`.
+pub fn shown(name: &str) -> String {
+    known().shorten(name)
+}
+
+/// Returns the short forms of `names`, separated by commas.
+pub fn joined(names: &[impl AsRef<str>]) -> String {
+    Vec::from_iter(names.iter().map(|name| shown(name.as_ref()))).join(", ")
+}
+
+/// Shortens the names of `services`, and the ids of tasks, in a `message` that the cluster has sent
+/// as finished text.
+pub fn within(message: &str, services: &[String]) -> String {
+    known().within(message, services)
+}
+
+/// Like [`within`], for a message about the condition of `service`. That may name the services
+/// which it waits for.
+pub fn in_condition(message: &str, service: &v1::Service) -> String {
+    use Reason::*;
+    let condition = service.condition();
+    let Some(cause) = condition.cause() else { return within(message, &[]) };
+    match cause.reason {
+        Starting | Fetching | Ending | Queued | JobRuns | FirstStart | Migrating
+        | DependencyIdle | NotListening | UpdateStopped | Exited | Crashing => {
+            let awaited = service.needs.iter().chain([&cause.service]);
+            within(message, &Vec::from_iter(awaited.filter(|it| **it != service.name).cloned()))
+        }
+        // The other messages name volumes and secrets, often in a command to paste.
+        _ => message.to_owned(),
+    }
 }
 
 /// Returns the name that the user most likely meant by `typed`, if any is close. Prefers names with
@@ -48,56 +76,32 @@ fn known() -> MutexGuard<'static, ShortNames> {
 }
 
 impl ShortNames {
-    /// Replaces the full service names in a message with their short forms, like `web` for
-    /// `shop-web`.
-    ///
-    /// A volume can have the same name as a service, so "volumes shop-db and shop-web" is left
-    /// alone.
-    fn in_text(&self, text: &str) -> String {
-        let mut parts = Vec::new();
-        // Whether the next word names something other than a service, such as a volume.
-        let mut is_other_kind = false;
-        for (index, part) in text.split('`').enumerate() {
-            let is_in_backticks = index % 2 == 1;
-            let is_command = is_in_backticks && part.contains(' ');
-            // The user may paste a command, so keep its full names. The exceptions are `disco logs`
-            // and `disco service`, which accept short names.
-            let is_verbatim = is_command
-                && !part.starts_with("disco logs ")
-                && !part.starts_with("disco service ");
-            let mut words = Vec::new();
-            for word in part.split(' ') {
-                words.push(if is_verbatim || is_other_kind {
-                    word.to_owned()
-                } else {
-                    self.of_word(word)
-                });
-                // Decide whether the next word is in a list like "volumes `a`, b and c". A word
-                // like "volume" or "secrets" starts such a list. It continues after a quoted name,
-                // a comma or "and", and after the empty word that a space next to a backtick
-                // yields.
-                let starts_list = OTHER_KINDS.contains(&word.trim_end_matches('s'));
-                let continues_list = is_other_kind
-                    && (is_in_backticks || matches!(word, "" | "and") || word.ends_with(','));
-                is_other_kind = !is_command && (starts_list || continues_list);
-            }
-            parts.push(words.join(" "));
+    fn shorten(&self, name: &str) -> String {
+        let service = service_of(name);
+        match self.0.get(service) {
+            Some(short) => format!("{short}{}", &name[service.len()..]),
+            None => name.to_owned(),
         }
-        parts.join("`")
     }
 
-    /// Shortens `word` if it is the name of a service, or of a task like `shop-web.3`. Keeps the
-    /// task's number and any trailing punctuation.
-    fn of_word(&self, word: &str) -> String {
-        let name = word.trim_end_matches([',', ';', ':', '.', '?', ')']);
-        let service = match name.rsplit_once('.') {
-            Some((service, task)) if task.parse::<u64>().is_ok() => service,
-            _ => name,
+    fn within(&self, message: &str, services: &[String]) -> String {
+        let shorten = |word: &str| {
+            let name = word.trim_end_matches([' ', '`', ',', ';', ':', '.', ')']);
+            let short = self.shorten(name);
+            // The cluster names a service with or without its project, so compare the short forms.
+            let is_meant =
+                service_of(name) != name || services.iter().any(|it| self.shorten(it) == short);
+            if is_meant { short + &word[name.len()..] } else { word.to_owned() }
         };
-        match self.0.get(service) {
-            Some(short) => format!("{short}{}", &word[service.len()..]),
-            None => word.to_owned(),
-        }
+        message.split_inclusive([' ', '`']).map(shorten).collect()
+    }
+}
+
+/// Returns `name` without the number of a task, if it has one.
+fn service_of(name: &str) -> &str {
+    match name.rsplit_once('.') {
+        Some((service, task)) if task.parse::<u64>().is_ok() => service,
+        _ => name,
     }
 }
 
@@ -105,19 +109,29 @@ impl ShortNames {
 mod tests {
     use super::*;
 
+    fn names() -> ShortNames {
+        ShortNames(["a-db", "a/a-db"].map(|long| (long.into(), "db".into())).into())
+    }
+
     #[test]
     fn only_whole_names_of_services_and_tasks_are_shortened() {
-        let names = ShortNames(["a-db", "a/a-db"].map(|long| (long.into(), "db".into())).into());
+        assert_eq!(["a/a-db", "a-db.12"].map(|name| names().shorten(name)), ["db", "db.12"]);
+        for other in ["b/a-db", "a-db2", "a-db:1", "a-db.org", "a-db--data", "volume a-db"] {
+            assert_eq!(names().shorten(other), other);
+        }
+    }
+
+    #[test]
+    fn a_message_of_the_cluster_changes_only_in_tasks_and_in_the_given_services() {
+        let message = "it waits for `a-db`; a-db: a/a-db.12: no image a-db:1";
         assert_eq!(
-            names.in_text("`a/a-db` waits for a-db.12: see `disco logs a/a-db`"),
-            "`db` waits for db.12: see `disco logs db`"
+            names().within(message, &["a/a-db".into()]),
+            "it waits for `db`; db: db.12: no image a-db:1"
         );
         assert_eq!(
-            names.in_text("volumes `x`, `y` and `a-db` of a-db; image a-db"),
-            "volumes `x`, `y` and `a-db` of db; image a-db"
+            names().within(message, &[]),
+            "it waits for `a-db`; a-db: db.12: no image a-db:1"
         );
-        let others = "b/a-db a-db2 a-db:1 a-db.org a-db--data `disco volume rm a/a-db`";
-        assert_eq!(names.in_text(others), others);
     }
 
     #[test]

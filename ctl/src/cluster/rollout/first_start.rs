@@ -31,13 +31,18 @@ pub fn unfinished_imports(
     is_concerned: impl Fn(&String) -> bool,
 ) -> Vec<UnfinishedImport> {
     let mut imports = Vec::new();
-    for problem in status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into())) {
-        let message = problem.to_string();
-        let Problem::ImportUnfinished { volume, service, task, .. } = problem else { continue };
+    for mut problem in status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into()))
+    {
+        let Problem::ImportUnfinished { volume, service, task, .. } = problem.clone() else {
+            continue;
+        };
+        if let Problem::ImportUnfinished { task, .. } = &mut problem {
+            *task = shown(task);
+        }
         let mut users =
             status.volumes.iter().filter(|it| it.name == volume).flat_map(|it| &it.used_by);
         if is_concerned(&service) || users.any(&is_concerned) {
-            imports.push(UnfinishedImport { service, task, message });
+            imports.push(UnfinishedImport { service, task, message: problem.to_string() });
         }
     }
     imports
@@ -58,9 +63,10 @@ pub(super) fn explain_check_delays(
     }
     for v1::Service { name, first_check_delay_ms, .. } in delayed {
         let delay = units::duration(*first_check_delay_ms);
-        failure = failure.because(shown(&format!(
-            "{name} is on a new volume, so its first health check waits up to {delay}"
-        )));
+        failure = failure.because(format!(
+            "{} is on a new volume, so its first health check waits up to {delay}",
+            shown(name)
+        ));
     }
     let remedy = "raise --wait-timeout, or give the health check a shorter `interval`";
     let hint = failure.remedy().map_or(remedy.to_owned(), |hint| format!("{remedy}\n{hint}"));
@@ -76,11 +82,11 @@ pub(super) fn explain(mut failure: Failure, status: &v1::Status, wait: &Wait) ->
     let names: Vec<&str> = importing.map(|service| service.name.as_str()).collect();
     let Some(first_name) = names.first() else { return failure };
 
-    // `shown` shortens the service names in a message to the form that the user knows.
     for name in &names {
-        failure = failure.because(shown(&format!(
-            "{name} keeps starting, because it may be importing data into a new volume"
-        )));
+        failure = failure.because(format!(
+            "{} keeps starting, because it may be importing data into a new volume",
+            shown(name)
+        ));
     }
 
     let project = project_of_service(status, first_name);
@@ -91,11 +97,12 @@ pub(super) fn explain(mut failure: Failure, status: &v1::Status, wait: &Wait) ->
     } else {
         format!("`disco down {}`", names.join(" "))
     };
-    let commands = shown(&format!(
-        "watch it with `disco logs -f {first_name}`, or roll back with {stop_command}\n\
+    let commands = format!(
+        "watch it with `disco logs -f {}`, or roll back with {stop_command}\n\
          after a rollback, remove the new volume with `disco volume rm NAME` (see `disco volume \
-         ls`) or empty the mounted folder, to discard the partial data"
-    ));
+         ls`) or empty the mounted folder, to discard the partial data",
+        shown(first_name)
+    );
     let hint = match failure.remedy() {
         Some(existing_hint) => format!("{existing_hint}\n{commands}"),
         None => commands,

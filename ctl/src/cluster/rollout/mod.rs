@@ -20,7 +20,7 @@ use crate::{
     terminal::{
         message::{Exit, Failure, FailureContext as _},
         meter::ProgressBar,
-        names::shown,
+        names::{shown, within},
         text::{Paint, log_text, plain},
     },
 };
@@ -268,7 +268,7 @@ pub async fn until_settled(
         .collect();
     failure = waiting_rollbacks
         .iter()
-        .fold(failure, |failure, problem| failure.because(shown(&problem.to_string())));
+        .fold(failure, |failure, problem| failure.because(problem.to_string()));
     let closing_hint = rolled_back_project
         .filter(|_| rollback_result.is_ok())
         .and_then(|project| restored::last_line(&status, project, !waiting_rollbacks.is_empty()));
@@ -277,7 +277,7 @@ pub async fn until_settled(
     let hints =
         Vec::from_iter(closing_hint.into_iter().chain(imports.into_iter().map(|it| it.message)));
     if !hints.is_empty() {
-        failure = failure.hint(shown(&hints.join("\n")));
+        failure = failure.hint(hints.join("\n"));
     }
     if let Err(result) = rollback_result {
         failure = failure.because(format!("the rollback has failed too: {}", result.in_one_line()));
@@ -347,17 +347,17 @@ async fn follow(
             Some(v1::FailedVersion { number, service, why: reason, task, .. }) => RolloutProgress {
                 failure: Some(
                     Failure::negative(format!(
-                        "version {number} has failed at service `{service}`"
+                        "version {number} has failed at service `{}`",
+                        shown(&service)
                     ))
-                    .because(reason),
+                    .because(within(&reason, &[])),
                 ),
                 crashed: Vec::from_iter((!task.is_empty()).then_some((service, task))),
                 ..RolloutProgress::default()
             },
             None => reported.compare(status, wait, Instant::now()),
         };
-        // `shown`, like `with_shown_names` below, shortens service names: `shop-web` becomes `web`.
-        progress.lines.iter().for_each(|line| report(&shown(line)));
+        progress.lines.iter().for_each(|line| report(line));
 
         if let Some(failure) = progress.failure {
             // A task that was refused a volume has no output. The task of the import has the cause.
@@ -377,7 +377,7 @@ async fn follow(
                 }
             };
             with_timeout(LAST_LINES_WITHIN, show_logs).await;
-            return Err(failure.with_shown_names());
+            return Err(failure);
         }
         if progress.settled {
             return Ok(status.clone());

@@ -8,7 +8,7 @@ use crate::{
         compact,
         message::Failure,
         meter::ProgressBar,
-        names::shown,
+        names::{in_condition, shown, within},
         text::{counted, plain},
     },
 };
@@ -119,7 +119,7 @@ impl Reported {
                 interrupted.push(interruption(name, service));
             }
             let Some(service) = service else {
-                awaited.tell(&mut progress, format!("{name} was removed"));
+                awaited.tell(&mut progress, format!("{} was removed", shown(name)));
                 continue;
             };
             if wait.follows_new_versions {
@@ -145,7 +145,7 @@ impl Reported {
                 }
                 Condition::Progressing(cause) => {
                     awaited.count(&mut progress, service, status);
-                    awaited.explain(&mut progress, name, &cause, status, now);
+                    awaited.explain(&mut progress, service, &cause, status, now);
                     is_any_progressing = true;
                     continue;
                 }
@@ -277,7 +277,7 @@ impl Awaited {
         let backup_messages = &service.copy_notes;
         for message in backup_messages {
             if is_updating && self.printed_backup_messages.insert(message.clone()) {
-                progress.lines.push(plain(&format!("{}: {message}", service.name)));
+                progress.lines.push(plain(&format!("{}: {message}", shown(&service.name))));
             }
         }
 
@@ -305,19 +305,20 @@ impl Awaited {
     fn explain(
         &mut self,
         progress: &mut RolloutProgress,
-        name: &str,
+        service: &v1::Service,
         cause: &Cause,
         status: &v1::Status,
         now: Instant,
     ) {
+        let name = service.name.as_str();
         // Messages about a starting or downloading task already begin with the task's name.
         let names_its_task =
             cause.service == name && matches!(cause.reason, Reason::Starting | Reason::Fetching);
         let reason = match mirrors::why_waiting(status, name) {
             Some(mirror_reason) => mirror_reason,
             None if cause.message.is_empty() => return,
-            None if names_its_task => cause.message.clone(),
-            None => format!("{name}: {}", cause.message),
+            None if names_its_task => in_condition(&cause.message, service),
+            None => format!("{}: {}", shown(name), in_condition(&cause.message, service)),
         };
 
         // Compact output has a progress bar, which already shows an image download. Restart the
@@ -327,8 +328,8 @@ impl Awaited {
         }
         let min_interval = if compact::is_on() { COMPACT_REASON_AFTER } else { REASON_AFTER };
         // A server error can keep the command waiting until the deadline, so say it at once.
-        let is_due = now - self.quiet_since >= min_interval
-            || find(status, name).is_some_and(|service| service.tasks.iter().any(has_server_error));
+        let is_due =
+            now - self.quiet_since >= min_interval || service.tasks.iter().any(has_server_error);
         if reason != self.last_reason && is_due {
             progress.lines.push(plain(&reason));
             self.last_reason = reason;
@@ -353,8 +354,9 @@ fn result(failed: &[(&v1::Service, Failure)], wait: &Wait) -> Option<Failure> {
             continue;
         }
         let dependents = failed_services().filter(|dependent| waits_for(dependent, service));
-        let lines =
-            dependents.map(|dependent| format!("{} waits for {}", dependent.name, service.name));
+        let lines = dependents.map(|dependent| {
+            format!("{} waits for {}", shown(&dependent.name), shown(&service.name))
+        });
         root_failures.push(lines.take(LISTED_MAX).fold(failure.clone(), Failure::because));
     }
     let failure = combined(root_failures)?;
@@ -403,7 +405,7 @@ pub fn waits_for_absent_device(service: &v1::Service, status: &v1::Status) -> bo
 
 /// Returns the lines that say which nodes lack the version of `service` when the wait ends.
 fn what_is_left(service: &v1::Service, status: &v1::Status) -> Vec<String> {
-    let name = &service.name;
+    let name = shown(&service.name);
     let mut lines = devices::left_behind(service);
     if service.devices.is_none() && service.late_nodes > 0 {
         let nodes = counted(service.late_nodes as usize, "absent node");
@@ -431,7 +433,7 @@ fn ran_nowhere(status: &v1::Status, wait: &Wait) -> Option<Failure> {
     }
     let failure = Failure::negative(format!(
         "the new version of service `{}` has run nowhere yet",
-        first.name
+        shown(&first.name)
     ));
     Some(match &first.devices {
         Some(it) if it.excluded > 0 && it.excluded == it.behind => failure
@@ -480,7 +482,7 @@ fn combined(mut failed: Vec<Failure>) -> Option<Failure> {
 /// if the migration failed, or else its own.
 fn log_source(service: &v1::Service) -> String {
     if service.failed_migration.is_empty() {
-        service.name.clone()
+        shown(&service.name)
     } else {
         migration_name(&service.name)
     }
@@ -488,9 +490,10 @@ fn log_source(service: &v1::Service) -> String {
 
 /// Returns the error for the service `name`, which was stopped or removed during the wait.
 fn interruption(name: &str, service: Option<&v1::Service>) -> Failure {
+    let short = shown(name);
     let Some(service) = service else {
         return Failure::negative(format!(
-            "service `{name}` was removed while this command waited"
+            "service `{short}` was removed while this command waited"
         ))
         .hint("`disco events` shows who has removed it, and `disco up` deploys it again");
     };
@@ -498,14 +501,14 @@ fn interruption(name: &str, service: Option<&v1::Service>) -> Failure {
         "" => String::new(),
         login => format!(" by {}", plain(login)),
     };
-    Failure::negative(format!("service `{name}` was stopped{by} while this command waited"))
+    Failure::negative(format!("service `{short}` was stopped{by} while this command waited"))
         .hint(format!("`disco start {name}` starts it"))
 }
 
 /// Returns the error for a service that has got another version than the awaited one. Either the
 /// cluster has rolled the update back, or somebody has changed the service again.
 fn replaced(service: &v1::Service) -> Failure {
-    let name = &service.name;
+    let name = shown(&service.name);
     if service.roll_problem.is_empty() {
         return Failure::negative(format!("the update of service `{name}` was superseded"))
             .because("another change of the service has replaced it")
@@ -515,7 +518,7 @@ fn replaced(service: &v1::Service) -> Failure {
             );
     }
     Failure::negative(format!("the update of service `{name}` has failed"))
-        .because(format!("the service was rolled back: {}", service.roll_problem))
+        .because(format!("the service was rolled back: {}", within(&service.roll_problem, &[])))
         .hint(format!("`disco logs {}` shows the output of its tasks", log_source(service)))
 }
 
@@ -523,7 +526,7 @@ fn replaced(service: &v1::Service) -> Failure {
 /// what to do. `cause` may lie in a dependency, and the hint is then about that dependency.
 fn not_running(service: &v1::Service, cause: &Cause, status: &v1::Status) -> Failure {
     let culprit = find(status, &cause.service).unwrap_or(service);
-    let name = &culprit.name;
+    let name = shown(&culprit.name);
     // If the service's migration job has failed, the useful log is that of the job.
     let log_source = log_source(culprit);
     if cause.reason == Reason::UpdateStopped && culprit.name == service.name {
@@ -531,17 +534,17 @@ fn not_running(service: &v1::Service, cause: &Cause, status: &v1::Status) -> Fai
         let old_tasks_note =
             if has_old_tasks { "tasks of older versions keep running; " } else { "" };
         return Failure::negative(format!("the update of service `{name}` stopped"))
-            .because(&cause.message)
+            .because(in_condition(&cause.message, service))
             .hint(format!(
                 "{old_tasks_note}`disco logs {log_source}` shows the output of the new task, `disco \
                  service restart {name}` tries again, `disco apply --rollback` undoes the last apply"
             ));
     }
     let mut failure =
-        Failure::negative(format!("service `{}` does not run as declared", service.name))
+        Failure::negative(format!("service `{}` does not run as declared", shown(&service.name)))
             .because(line(service, status));
     if !cause.message.is_empty() {
-        failure = failure.because(&cause.message);
+        failure = failure.because(in_condition(&cause.message, service));
     }
     if is_worth_a_retry(culprit) && !lacks_data(culprit) {
         failure.hint(format!(
@@ -560,7 +563,7 @@ fn not_running(service: &v1::Service, cause: &Cause, status: &v1::Status) -> Fai
 /// (`update.before`).
 fn line(service: &v1::Service, status: &v1::Status) -> String {
     if service.roll() == Roll::Going && find(status, &migration_name(&service.name)).is_some() {
-        return format!("{} waits for `update.before`", service.name);
+        return format!("{} waits for `update.before`", shown(&service.name));
     }
     Progress::of(service, &status.nodes).line(service)
 }
@@ -635,11 +638,12 @@ impl Progress {
     /// `self.new` counts the tasks of the new version. It includes those that have completed
     /// successfully (`self.ended`), which are shown separately and not as running.
     fn line(&self, service: &v1::Service) -> String {
+        let name = shown(&service.name);
         if service.stopped {
-            return format!("{} is stopped; `disco start` starts it", service.name);
+            return format!("{name} is stopped; `disco start` starts it");
         }
         if !service.schedule.is_empty() {
-            return format!("{} has a schedule: {}", service.name, service.schedule);
+            return format!("{name} has a schedule: {}", service.schedule);
         }
         let count_suffix = |count: u32, label: &str| {
             if count == 0 { String::new() } else { format!(", {count} {label}") }
@@ -647,12 +651,7 @@ impl Progress {
         let old = count_suffix(self.old, "of the previous version");
         let ending = count_suffix(self.ending, "stopping");
         let ended = count_suffix(self.ended, "completed");
-        format!(
-            "{} {}/{} running{ended}{old}{ending}",
-            service.name,
-            self.new - self.ended,
-            service.desired
-        )
+        format!("{name} {}/{} running{ended}{old}{ending}", self.new - self.ended, service.desired)
     }
 }
 

@@ -5,6 +5,7 @@ use super::{
     scope::{declared, find},
     script_of,
 };
+use crate::terminal::names::{joined, shown};
 use disco_model::projects::project::ProjectName;
 use proto::v1;
 
@@ -12,9 +13,11 @@ use proto::v1;
 /// `, except for db (removed)`. Empty if all were restored.
 pub fn exceptions(status: &v1::Status, project: &ProjectName) -> String {
     let describe = |name: &String| match find(status, name) {
-        None => format!("{name} (removed)"),
-        Some(service) if service.image_name.is_empty() => name.clone(),
-        Some(service) => format!("{name} (which stays as it is, with {})", service.image_name),
+        None => format!("{} (removed)", shown(name)),
+        Some(service) if service.image_name.is_empty() => shown(name),
+        Some(service) => {
+            format!("{} (which stays as it is, with {})", shown(name), service.image_name)
+        }
     };
     let names: Vec<_> = script_of(status, project).not_restored.iter().map(describe).collect();
     if names.is_empty() { String::new() } else { format!(", except for {}", names.join(", ")) }
@@ -44,7 +47,7 @@ pub(super) fn last_line(
         format!(
             "version {number} is back{unrestored}, with {} stopped as before; correct the mistake \
              and apply again, or run `disco start`",
-            stopped.join(", ")
+            joined(&stopped)
         )
     } else if !unrestored.is_empty() {
         format!("version {number} is back{unrestored}; correct the mistake, and apply again")

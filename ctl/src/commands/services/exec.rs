@@ -141,7 +141,7 @@ async fn refusal(
     error: CallError,
     error_summary: &str,
 ) -> Failure {
-    or_misspelt(session, task, error.failure(error_summary).with_shown_names()).await
+    or_misspelt(session, task, error.failure(error_summary).with_shown_name(task)).await
 }
 
 /// Warns if the task lacks edits from this folder. A program like `nginx -t` would otherwise test

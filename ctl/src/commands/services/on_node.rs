@@ -6,7 +6,7 @@ use crate::{
     commands::{node_name, projects::selection, session::ClusterSession},
     terminal::{
         message::{Exit, Failure, FailureContext as _},
-        names::shown,
+        names::{joined, shown},
         out::now_ms,
         text::{age, counted, plain},
     },
@@ -151,7 +151,7 @@ pub async fn restart(
         }
     }
     let verb = if wait { "restarted" } else { "restarting" };
-    session.changed(&reply, format!("{verb} {} on {}", names.join(", "), plain(&node.name)))
+    session.changed(&reply, format!("{verb} {} on {}", joined(&names), plain(&node.name)))
 }
 
 /// Returns a service of `before` whose tasks on `node` do not all have a working successor yet.

@@ -117,7 +117,7 @@ async fn scale(
         op,
         wait,
         &format!("cannot scale service `{name}`"),
-        &format!("service {name} is scaled to {replicas}"),
+        &format!("service {} is scaled to {replicas}", names::shown(&name)),
     )
     .await
 }

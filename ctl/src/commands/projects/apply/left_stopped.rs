@@ -114,10 +114,10 @@ fn when(service: &v1::Service) -> String {
 
 fn failure(service: &v1::Service, reason: String) -> Failure {
     let (name, login) = (&service.name, plain(&service.stopped_by));
-    Failure::negative(format!("service `{name}` stays stopped, because {login} has stopped it"))
+    let short = shown(name);
+    Failure::negative(format!("service `{short}` stays stopped, because {login} has stopped it"))
         .because(reason)
         .hint(format!("`disco start {name}` starts it"))
-        .with_shown_names()
 }
 
 /// Returns who needs the stopped `service`, if anybody does.
@@ -130,7 +130,7 @@ fn reason_to_miss(service: &v1::Service, status: &v1::Status) -> Option<String> 
         let depends = other.needs.contains(&service.name) || links.any(|to| *to == service.name);
         depends && !other.stopped && other.desired > 0 && service_of_one_off(&other.name).is_none()
     })?;
-    Some(format!("{} depends on it", dependent.name))
+    Some(format!("{} depends on it", shown(&dependent.name)))
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use crate::{
     terminal::{
         compact,
         message::{Failure, FailureContext as _},
-        names::shown,
+        names::{joined, shown},
         out::Out,
         progress::Progress,
     },
@@ -402,16 +402,18 @@ fn services_left_unfinished(
 /// mirrored yet, public ports that are in use, and services that do not run as declared.
 fn warn_of_the_rest(out: Out, project: &ProjectName, status: &v1::Status) {
     crate::cluster::mirrors::warn_of_postponed(out, status, |name| project.owns(name));
-    for problem in ports_in_use(project, status) {
-        // `shown` shortens the service names in a text for display.
-        out.say(shown(&format!("warning: {problem}")));
+    for mut problem in ports_in_use(project, status) {
+        if let Problem::PortInUse { service, .. } = &mut problem {
+            *service = shown(service);
+        }
+        out.say(format!("warning: {problem}"));
     }
     let troubled = scope::declared(status, project)
         .filter(|service| service.condition().blocking_cause().is_some())
         .filter(|service| !rollout::waits_for_absent_device(service, status));
     let names: Vec<&str> = troubled.map(|service| service.name.as_str()).collect();
     if !names.is_empty() {
-        let names = shown(&names.join(", "));
+        let names = joined(&names);
         out.say(format!(
             "warning: other services do not run as declared: {names}; see `disco status`"
         ));

@@ -7,7 +7,7 @@ use crate::{
     render::volumes,
     terminal::{
         message::{Exit, Failure, FailureContext as _},
-        names::shown,
+        names::{joined, shown},
         out::Out,
         prompt::ask,
     },
@@ -149,7 +149,7 @@ async fn confirm_removal(
 ) -> Result<(), Failure> {
     risks.iter().for_each(|risk| out.say(risk));
     let question = if must_ask && !names.is_empty() {
-        let names = shown(&names.join(", "));
+        let names = joined(names);
         Some(format!("This takes {names} offline on the cluster `{}`. Continue?", status.cluster))
     } else {
         (!risks.is_empty()).then(|| format!("Remove from cluster `{}`?", status.cluster))
@@ -165,10 +165,7 @@ async fn confirm_removal(
 /// Says which services were removed, and how to bring the `trashed` volumes back.
 fn report_removed(out: Out, names: &[String], trashed: &[&v1::Volume]) {
     if !names.is_empty() {
-        out.say(format!(
-            "removed {}, including any files outside of volumes",
-            shown(&names.join(", "))
-        ));
+        out.say(format!("removed {}, including any files outside of volumes", joined(names)));
     }
     for volume in trashed {
         out.say(format!(
@@ -219,7 +216,7 @@ pub async fn remove_stopped(
     if names.is_empty() {
         return session.changed(&v1::WriteReply::default(), "no service is stopped");
     }
-    if !ask(session.out, yes, &format!("Remove {}?", shown(&names.join(", ")))).await? {
+    if !ask(session.out, yes, &format!("Remove {}?", joined(&names))).await? {
         return Err(Failure::negative("nothing was removed").hint("`disco rm -f` does not ask"));
     }
     // Let `disco down` remove them. The leading slash marks a name as complete, so that it is

@@ -7,7 +7,7 @@ use crate::{
     commands::session::ClusterSession,
     terminal::{
         message::{Exit, Failure, FailureContext as _},
-        names::shown,
+        names::{joined, shown},
     },
 };
 use disco_model::services::service::is_detached;
@@ -58,7 +58,7 @@ pub async fn run(
 
     let names = selection::names(&status);
     start_stop::until_stopped(&mut session, &status).await?;
-    session.changed(&reply, format!("stopped {}", names.join(", ")))
+    session.changed(&reply, format!("stopped {}", joined(&names)))
 }
 
 /// Sends `signal` to a task's main process, as a special form of an `exec` request.

@@ -21,6 +21,7 @@ use crate::{
     commands::{services::on_node, session::ClusterSession},
     terminal::{
         message::{Exit, Failure, FailureContext as _},
+        names::joined,
         progress::Progress,
     },
 };
@@ -57,7 +58,7 @@ pub async fn stop(
     }
     session.changed(
         &reply,
-        format!("{} {}", if wait { "stopped" } else { "stopping" }, names.join(", ")),
+        format!("{} {}", if wait { "stopped" } else { "stopping" }, joined(&names)),
     )
 }
 
@@ -256,7 +257,7 @@ fn restart_writes(status: &v1::Status, timeout: Option<Duration>) -> Vec<Op> {
 }
 
 fn summary(verb: &str, is_done: bool, names: &[String]) -> String {
-    format!("{verb}{} {}", if is_done { "ed" } else { "ing" }, names.join(", "))
+    format!("{verb}{} {}", if is_done { "ed" } else { "ing" }, joined(names))
 }
 
 /// Follows up on a start or restart of `names`. Returns those names, together with the services

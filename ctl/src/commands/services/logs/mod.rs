@@ -187,7 +187,7 @@ async fn print(
         }
         let is_silent = is_empty || (services.len() > 1 && !printer.widths.contains_key(service));
         if is_silent && explains_silence {
-            out.say(names::shown(&no_output(service, &request, &printer.nodes)));
+            out.say(no_output(service, &request, &printer.nodes));
         }
     }
 
@@ -315,8 +315,8 @@ fn unasked_warning(nodes: &[v1::Node], idle_nodes: &BTreeSet<String>) -> Option<
 /// Returns the message for a `service` that has produced no lines, with the possible reasons.
 fn no_output(service: &str, request: &v1::LogsRequest, nodes: &[v1::Node]) -> String {
     let subject = match request.task.as_str() {
-        "" => format!("`{service}`"),
-        task => format!("task `{task}`"),
+        "" => format!("`{}`", names::shown(service)),
+        task => format!("task `{}`", names::shown(task)),
     };
     if !request.node.is_empty() {
         format!("node {} has no lines of {subject}", name_of(&request.node, nodes))
