@@ -1,9 +1,12 @@
-//! Enums for the states of rollouts, tasks and nodes in the cluster's status. The protocol sends
-//! these states as strings, so that a later release can add new ones.
+//! Enums for the states of rollouts, tasks, nodes and instances in the cluster's status. The
+//! protocol sends these states as strings, so that a later release can add new ones.
 
 use crate::v1;
 use disco_model::{
-    machines::instance::InstanceState,
+    cluster::node::Role,
+    machines::instance::{InstanceDesired, InstanceState},
+    network::certificate::CertificateState,
+    projects::version::VersionStatus,
     services::condition::{Cause, Condition, Phase, Reason},
     worded,
 };
@@ -110,7 +113,11 @@ impl v1::Status {
 impl v1::Node {
     /// Whether the node has joined with a token for devices.
     pub fn is_device(&self) -> bool {
-        self.role == disco_model::cluster::node::Role::Device.as_str()
+        self.role == Role::Device.as_str()
+    }
+
+    pub fn is_manager(&self) -> bool {
+        self.role == Role::Manager.as_str()
     }
 
     /// Parses the node's state. Returns `None` for a state that only a later release knows.
@@ -132,10 +139,29 @@ impl v1::Node {
 }
 
 impl v1::Instance {
+    pub fn is(&self, state: InstanceState) -> bool {
+        self.state == state.as_str()
+    }
+
+    /// Whether an administrator or the leader wants the instance to be in this state.
+    pub fn should_be(&self, desired: InstanceDesired) -> bool {
+        self.desired == desired.as_str()
+    }
+
     /// Whether the instance is terminated, or has failed to launch.
     pub fn is_over(&self) -> bool {
-        [InstanceState::Terminated, InstanceState::Failed]
-            .iter()
-            .any(|state| self.state == state.as_str())
+        self.is(InstanceState::Terminated) || self.is(InstanceState::Failed)
+    }
+}
+
+impl v1::Version {
+    pub fn is(&self, state: VersionStatus) -> bool {
+        self.state == state.as_str()
+    }
+}
+
+impl v1::Certificate {
+    pub fn is_valid(&self) -> bool {
+        self.state == CertificateState::Valid.as_str()
     }
 }

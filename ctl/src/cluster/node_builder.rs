@@ -24,7 +24,7 @@ use disco_model::{
 use futures_lite::{FutureExt as _, future::pending};
 use proto::{
     v1::{self, push_progress::Progress},
-    wire::refusal::code_of,
+    wire::refusal::{RefusalCode, code_of},
 };
 use std::{
     io::{self, BufWriter, ErrorKind, Write},
@@ -117,7 +117,8 @@ pub async fn build(
             };
 
             let failure = recipe.build_failure().because_of(&status);
-            if status.code() != Code::Unavailable && !matches!(code_of(&status), "" | "busy") {
+            let is_refused = !code_of(&status).is_empty() && !RefusalCode::Busy.is_in(&status);
+            if status.code() != Code::Unavailable && is_refused {
                 // The build has failed for good. If the builder printed something but never
                 // confirmed the contexts, it could not use the input: its cache is gone, has
                 // another version, or does not exist. Sending more files may then help.

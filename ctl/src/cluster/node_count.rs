@@ -6,7 +6,10 @@ use super::status_watch::STILL_MAX;
 use super::status_watch::StatusWatch;
 use crate::render::status::is_ready;
 use crate::terminal::{compact, message::Failure};
-use disco_model::base::limits::SETUP_MS_MAX;
+use disco_model::{
+    base::limits::SETUP_MS_MAX,
+    machines::instance::{InstanceDesired, InstanceState},
+};
 use proto::v1::{self, write_request};
 use std::time::{Duration, Instant};
 
@@ -130,13 +133,13 @@ pub async fn until_ready(
 fn is_booting(instance: &v1::Instance) -> bool {
     instance.node.is_empty()
         && instance.problem.is_empty()
-        && instance.desired == "running"
-        && matches!(instance.state.as_str(), "pending" | "running")
+        && instance.should_be(InstanceDesired::Running)
+        && (instance.is(InstanceState::Pending) || instance.is(InstanceState::Running))
 }
 
 /// Whether an administrator has stopped the instance of this node on purpose.
 fn is_stopped_on_purpose(status: &v1::Status, node: &v1::Node) -> bool {
-    status.instances.iter().any(|i| i.node == node.id && i.desired == "stopped")
+    status.instances.iter().any(|i| i.node == node.id && i.should_be(InstanceDesired::Stopped))
 }
 
 /// Whether there is a leader and all wanted nodes are ready. Nodes that were stopped on purpose do
@@ -169,7 +172,7 @@ impl Progress {
             .instances
             .iter()
             .filter(|i| !i.is_over())
-            .partition(|i| i.desired == "terminated");
+            .partition(|i| i.should_be(InstanceDesired::Terminated));
         Progress {
             ready: count(status.servers().filter(|n| is_ready(n)).count()),
             stopped_on_purpose: count(

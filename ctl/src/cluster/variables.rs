@@ -23,7 +23,10 @@ use disco_model::{
     base::{codec, shell},
     projects::{plan_line::PlannedChange, project::ProjectName, variables::StoredVariables},
 };
-use proto::v1::{self, project_read::Query, read_reply};
+use proto::{
+    v1::{self, project_read::Query, read_reply},
+    wire::refusal::RefusalCode,
+};
 use std::collections::BTreeSet;
 
 /// Reads what the cluster has stored about the Compose variables of `project`. Returns `None` if
@@ -38,7 +41,7 @@ pub async fn stored(
             codec::decode(&bytes).map(Some).map_err(|_| mismatched())
         }
         Ok(_) => Err(mismatched()),
-        Err(CallError::Refused { coded, .. }) if coded.code == "too_old" => Ok(None),
+        Err(error) if error.is(RefusalCode::TooOld) => Ok(None),
         Err(error) => Err(error),
     }
 }

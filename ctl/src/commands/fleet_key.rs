@@ -26,7 +26,10 @@ use disco_model::{
     },
 };
 use disco_pki::{FleetKey, age};
-use proto::v1::{self, read_reply, read_request::Query, write_request::Op};
+use proto::{
+    v1::{self, read_reply, read_request::Query, write_request::Op},
+    wire::refusal::RefusalCode,
+};
 use std::{
     io::{IsTerminal as _, stdin},
     path::PathBuf,
@@ -42,9 +45,7 @@ pub(super) async fn view(client: &mut Client) -> Result<FleetView, Failure> {
         }
         Ok(_) => Err(mismatched().failure(CANNOT_READ)),
         // A release without devices does not know the question.
-        Err(CallError::Refused { coded, .. }) if coded.code == "invalid" => {
-            Ok(FleetView::default())
-        }
+        Err(error) if error.is(RefusalCode::Invalid) => Ok(FleetView::default()),
         Err(error) => Err(error.failure(CANNOT_READ)),
     }
 }
@@ -122,7 +123,7 @@ pub(super) async fn store(
         Ok(_) if view.key != Some(key.public()) && context.disco().is_dir() => save(context, &key),
         Ok(_) => Ok(()),
         // The cluster can have no devices until its upgrade is finished.
-        Err(CallError::Refused { coded, .. }) if coded.code == "too_old" => Ok(()),
+        Err(error) if error.is(RefusalCode::TooOld) => Ok(()),
         Err(error) => Err(error.failure("cannot store the fleet key")),
     }
 }

@@ -24,6 +24,7 @@ use disco_model::{
         ids::{ClusterId, NodeId},
         limits,
     },
+    machines::instance::InstanceDesired,
     projects::project::ProjectName,
 };
 use disco_os::{lock_file, lock_file::LockError};
@@ -509,7 +510,7 @@ impl Context {
         let stopped: Vec<String> = status
             .instances
             .iter()
-            .filter(|instance| instance.desired == "stopped")
+            .filter(|instance| instance.should_be(InstanceDesired::Stopped))
             .map(|instance| instance.id.clone())
             .collect();
 

@@ -10,6 +10,7 @@ use crate::{
         prompt::ask,
     },
 };
+use disco_model::machines::instance::InstanceDesired;
 use proto::{states::NodeState, v1};
 use std::io::{IsTerminal as _, stdin};
 
@@ -73,7 +74,9 @@ fn is_protected_by_volume(status: &v1::Status, node: &v1::Node) -> bool {
 
 /// Returns the node ids of the machines that are neither terminated nor due to be.
 fn machines(status: &v1::Status) -> Vec<&str> {
-    let stays = |machine: &&v1::Instance| machine.desired != "terminated" && !machine.is_over();
+    let stays = |machine: &&v1::Instance| {
+        !machine.should_be(InstanceDesired::Terminated) && !machine.is_over()
+    };
     status.instances.iter().filter(stays).map(|machine| machine.node.as_str()).collect()
 }
 

@@ -49,7 +49,7 @@ impl PublicSection {
 
         let is_certified = |host: &str| {
             let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
-            let mut valid = status.certificates.iter().filter(|listed| listed.state == "valid");
+            let mut valid = status.certificates.iter().filter(|listed| listed.is_valid());
             valid.any(|listed| listed.name == host || Some(&listed.name) == wildcard.as_ref())
         };
         let services: Vec<&v1::Service> =

@@ -1,31 +1,32 @@
 //! Advises a restart for a lost node whose machine still exists. A restart keeps all data, whereas
 //! restoring or removing the node gives up the newest writes.
 
-use disco_model::{machines::instance::InstanceState, problem::Problem};
+use disco_model::{
+    machines::instance::{InstanceDesired, InstanceState},
+    problem::Problem,
+};
 use proto::{states::NodeState, v1};
 
 /// Returns how to bring back the node with this name, if it is lost although its instance runs, or
 /// because a user has stopped the instance.
 pub fn for_node(status: &v1::Status, name: &str) -> Option<String> {
     let node = status.nodes.iter().find(|node| node.name == name && node.is(NodeState::Lost))?;
-    let v1::Instance { id, state, desired, .. } =
-        status.instances.iter().find(|instance| instance.node == node.id)?;
-    let is_running = state == InstanceState::Running.as_str();
-    let is_over =
-        state == InstanceState::Terminated.as_str() || state == InstanceState::Failed.as_str();
-    match desired.as_str() {
-        "running" if is_running => Some(format!(
+    let instance = status.instances.iter().find(|instance| instance.node == node.id)?;
+    let id = &instance.id;
+    if instance.should_be(InstanceDesired::Running) && instance.is(InstanceState::Running) {
+        Some(format!(
             "its machine may hang, so first restart it, which keeps all data: `disco instance stop \
              {id}`, and once `disco instance ls` shows it as stopped, `disco instance start {id}`"
-        )),
-        "stopped" if state == InstanceState::Stopped.as_str() => {
-            Some(format!("`disco instance start {id}` brings it back with all data"))
-        }
-        "stopped" if !is_over => Some(format!(
+        ))
+    } else if !instance.should_be(InstanceDesired::Stopped) || instance.is_over() {
+        None
+    } else if instance.is(InstanceState::Stopped) {
+        Some(format!("`disco instance start {id}` brings it back with all data"))
+    } else {
+        Some(format!(
             "its machine has not stopped yet; if it never does, force it off or reboot it in the \
              provider's console, and then run `disco instance start {id}`"
-        )),
-        _ => None,
+        ))
     }
 }
 

@@ -191,7 +191,7 @@ fn counts_as_ready(node: &v1::Node, status: &v1::Status) -> bool {
 /// `cluster lab 1f0c27a9: leader n1, 1 of 3 nodes ready, 3 managers`.
 pub fn headline(status: &v1::Status, paint: Paint) -> String {
     let ready = status.servers().filter(|node| counts_as_ready(node, status)).count();
-    let managers = status.nodes.iter().filter(|n| n.role == "manager").count();
+    let managers = status.nodes.iter().filter(|n| n.is_manager()).count();
     // `desired_nodes` does not count nodes that were started by hand, so the cluster may have more
     // nodes.
     let nodes = status

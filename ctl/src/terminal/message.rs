@@ -13,6 +13,7 @@ use disco_model::{
     base::{codes::CodeWithFields, error_chain::with_causes},
     refusal::RefusalReason,
 };
+use proto::wire::refusal::RefusalCode;
 use std::{error::Error, fmt::Write as _};
 
 /// The exit status of the process.
@@ -125,13 +126,13 @@ impl Failure {
     /// unknown, so that scripts get the same codes as from the cluster's refusal.
     pub fn not_found(self, reason: Option<RefusalReason>) -> Failure {
         self.coded(ErrorCode {
-            code: "not_found".into(),
+            code: RefusalCode::NotFound.as_str().into(),
             reason: reason.map(|reason| reason.coded()),
         })
     }
 
     pub fn is_not_found(&self) -> bool {
-        self.code.as_ref().is_some_and(|code| code.code == "not_found")
+        self.code.as_ref().is_some_and(|code| code.code == RefusalCode::NotFound.as_str())
     }
 
     pub fn is_stale_plan(&self) -> bool {

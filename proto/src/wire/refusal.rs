@@ -7,6 +7,7 @@ use disco_model::{
     base::{codes::CodeWithFields, ids::NodeId},
     query::Answer,
     refusal::{CODES, RefusalReason},
+    worded,
 };
 use prost::Message as _;
 use tonic::{
@@ -83,6 +84,29 @@ pub fn code_of(status: &Status) -> &str {
     status.metadata().get(CODE).and_then(|value| value.to_str().ok()).unwrap_or("")
 }
 
+worded! {
+    /// Those of the refusal [`CODES`] on which a client acts. It only reports the others.
+    pub enum RefusalCode {
+        Busy = "busy",
+        Elsewhere = "elsewhere",
+        Invalid = "invalid",
+        Limit = "limit",
+        NotAManager = "not_a_manager",
+        NotFound = "not_found",
+        Stale = "stale",
+        Taken = "taken",
+        TooOld = "too_old",
+        Unlisted = "unlisted",
+    }
+}
+
+impl RefusalCode {
+    /// Whether `status` is a refusal with this code.
+    pub fn is_in(self, status: &Status) -> bool {
+        code_of(status) == self.as_str()
+    }
+}
+
 /// Metadata key for refusals of forwarded requests. If the key is present, the request was refused
 /// only because the node that forwarded it is no longer a manager. The original caller is not at
 /// fault, and can ask another node.
@@ -157,6 +181,11 @@ fn grpc_code(code: &str) -> Code {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn clients_act_only_on_codes_that_exist() {
+        assert!(RefusalCode::ALL.iter().all(|code| CODES.contains(&code.as_str())));
+    }
 
     #[test]
     fn each_refusal_keeps_its_code_and_words() {

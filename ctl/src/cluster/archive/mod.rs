@@ -19,7 +19,7 @@ use flate2::{Compression, write::GzEncoder};
 use futures_lite::FutureExt as _;
 use proto::{
     v1::{self, push_progress::Progress},
-    wire::refusal::code_of,
+    wire::refusal::RefusalCode,
 };
 use std::{
     fs::File,
@@ -256,7 +256,7 @@ impl Archive {
     /// hint on how to make a valid one.
     fn push_failure(summary: String, name: &str, status: &tonic::Status) -> Failure {
         let failure = Failure::negative(summary).because_of(status);
-        if code_of(status) != "invalid" {
+        if !RefusalCode::Invalid.is_in(status) {
             return failure;
         }
         match owner(name) {

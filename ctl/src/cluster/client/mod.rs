@@ -35,7 +35,7 @@ use proto::{
     Channel, ChannelLimits, Spawner, TransportError,
     states::NodeState,
     v1::{self, disco_client::DiscoClient},
-    wire::refusal::code_of,
+    wire::refusal::RefusalCode,
 };
 use std::{
     collections::BTreeSet,
@@ -143,10 +143,12 @@ impl ConnectionHint {
         match TransportError::verdict(status) {
             Some(PkiError::UnknownManager(_)) => ConnectionHint::UnknownManager,
             Some(PkiError::NotAManager(_)) => ConnectionHint::Start,
-            _ if TransportError::rejected(status).is_some() || code_of(status) == "unlisted" => {
+            _ if TransportError::rejected(status).is_some()
+                || RefusalCode::Unlisted.is_in(status) =>
+            {
                 ConnectionHint::Certificate
             }
-            _ if code_of(status) == "busy" => ConnectionHint::Busy,
+            _ if RefusalCode::Busy.is_in(status) => ConnectionHint::Busy,
             _ => ConnectionHint::Start,
         }
     }
@@ -274,6 +276,11 @@ impl CallError {
         matches!(reason, Some(RefusalReason::HasLeader { .. }))
     }
 
+    /// Whether a node has refused the call with this code.
+    pub fn is(&self, code: RefusalCode) -> bool {
+        matches!(self, CallError::Refused { coded, .. } if coded.code == code.as_str())
+    }
+
     pub fn is_not_found(&self) -> bool {
         matches!(self, CallError::Refused { code: Code::NotFound, .. })
     }
@@ -310,7 +317,7 @@ impl ManagerList {
         }
         // Put the most useful addresses first: the leader, the other voters (role `manager`), the
         // learners, and last the lost nodes.
-        nodes.sort_by_key(|node| (node.is(NodeState::Lost), node.role != "manager", !node.leader));
+        nodes.sort_by_key(|node| (node.is(NodeState::Lost), !node.is_manager(), !node.leader));
         ManagerList {
             ids: nodes.iter().filter_map(|node| node.id.parse().ok()).collect(),
             addresses: nodes.into_iter().map(|node| node.address.clone()).collect(),
@@ -709,7 +716,7 @@ fn is_not_a_manager(status: &Status) -> bool {
 fn worth_another_try(status: &Status) -> bool {
     // gRPC has the same code for "too much to do now" and "more than is allowed". Our own codes
     // (`disco-code`) tell them apart.
-    let exceeds_limit = code_of(status) == "limit";
+    let exceeds_limit = RefusalCode::Limit.is_in(status);
     let temporary_codes = [
         Code::Unavailable,
         Code::ResourceExhausted,

@@ -11,7 +11,7 @@ use futures_lite::{StreamExt as _, stream};
 use proto::{
     Message as _, TransportError, tolerating_silence,
     v1::{self, read_reply, read_request, write_request},
-    wire::refusal::code_of,
+    wire::refusal::RefusalCode,
 };
 use std::{io::Write as _, sync::Arc, time::Duration};
 use tonic::{Code, Status, Streaming};
@@ -454,7 +454,9 @@ impl Client {
 
 /// Whether it is certain that the node did not start to carry out the request.
 fn was_not_taken(status: &Status) -> bool {
-    let sent_on = matches!(code_of(status), "busy" | "elsewhere" | "not_a_manager");
+    let sent_on = [RefusalCode::Busy, RefusalCode::Elsewhere, RefusalCode::NotAManager]
+        .iter()
+        .any(|code| code.is_in(status));
     TransportError::of(status).is_some_and(|error| error.is_unsent) || sent_on
 }
 

@@ -6,7 +6,8 @@ use super::{
 use crate::terminal::message::ErrorCode;
 use disco_model::cluster::program::UPGRADE_WITH_REBOOT;
 use proto::{
-    Channel, TransportError, v1::disco_client::DiscoClient, wire::refusal::code_of, with_timeout,
+    Channel, TransportError, v1::disco_client::DiscoClient, wire::refusal::RefusalCode,
+    with_timeout,
 };
 use std::{
     collections::BTreeSet,
@@ -111,7 +112,7 @@ impl Client {
         // refused.
         let unsent = TransportError::of(status).filter(|error| error.is_unsent);
         // Whether the client uses a local node's Unix socket, and that node is a worker.
-        let is_worker = matches!(self.key, Key::Socket) && code_of(status) == "not_a_manager";
+        let is_worker = matches!(self.key, Key::Socket) && RefusalCode::NotAManager.is_in(status);
         let hint = match ConnectionHint::of(status) {
             ConnectionHint::Certificate if self.has_expired() => ConnectionHint::Expired,
             hint => hint,

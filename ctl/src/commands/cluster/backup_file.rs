@@ -6,7 +6,7 @@
 
 use crate::{
     cluster::{
-        client::{CallError, Client},
+        client::Client,
         status_watch::StatusWatch,
     },
     commands::{fleet_key, projects::secret, session::ClusterSession},
@@ -30,7 +30,10 @@ use disco_model::{
 };
 use disco_os::plain_file::refuse_special;
 use disco_pki::age::{self, AgeError, Key};
-use proto::v1::{self, project_write::Change};
+use proto::{
+    v1::{self, project_write::Change},
+    wire::refusal::RefusalCode,
+};
 use std::{
     io::{ErrorKind, IsTerminal as _, stdin},
     path::{Path, absolute},
@@ -124,7 +127,7 @@ async fn confirm_change(client: &mut Client, out: Out, passphrase: &[u8]) -> Res
         // The cluster has no passphrase yet.
         Err(error) if error.is_not_found() => return Ok(()),
         // The stored key is damaged, and this command is the way to replace it.
-        Err(CallError::Refused { coded, .. }) if coded.code == "invalid" => return Ok(()),
+        Err(error) if error.is(RefusalCode::Invalid) => return Ok(()),
         other => other.context(what)?,
     };
     let first = match proto::with_timeout(PIECE_TIMEOUT, pieces.message()).await {

@@ -27,6 +27,7 @@ use disco_model::{
     projects::{
         project::ProjectName,
         scope::{self, VersionScope},
+        version::VersionStatus,
     },
     volumes::local_files::{FileList, LIST, LocalPathContent},
 };
@@ -162,7 +163,7 @@ pub(super) async fn read(
 ) -> Result<v1::VersionFiles, Failure> {
     let versions = history::read(&mut session.client, project, false).await?;
     let default_version =
-        versions.iter().find(|version| version.state == "in_force").or(versions.last());
+        versions.iter().find(|version| version.is(VersionStatus::Deployed)).or(versions.last());
     let Some(number) = number.or(default_version.map(|version| version.number)) else {
         return Err(Failure::negative(format!("nothing was ever applied to project `{project}`"))
             .hint("`disco project ls` lists the projects; name one: `disco project fetch NAME`"));

@@ -10,7 +10,7 @@ use crate::{
         text::{age, plain},
     },
 };
-use disco_model::projects::project::ProjectName;
+use disco_model::projects::{project::ProjectName, version::VersionStatus};
 use proto::v1::{self, project_read::Query, read_reply};
 use serde_json::json;
 
@@ -57,7 +57,7 @@ pub async fn run(mut session: ClusterSession, stale: bool) -> Result<Exit, Failu
         );
         let number = version.number.to_string();
         let state = version.state.replace('_', " ");
-        let state = if version.failure.is_some() && version.state != "failed" {
+        let state = if version.failure.is_some() && !version.is(VersionStatus::Failed) {
             format!("{state}, failed")
         } else {
             state

@@ -23,7 +23,10 @@ use disco_model::{
     refusal::RefusalReason,
     volumes::copies::LATEST,
 };
-use proto::v1::{self, write_request::Op};
+use proto::{
+    states::NodeState,
+    v1::{self, write_request::Op},
+};
 
 /// After a volume's backup, the command waits this long for the backup of the cluster's state,
 /// which may have to upload large images.
@@ -365,9 +368,7 @@ fn failed_jobs<'a>(
     status: &'a v1::Status,
 ) -> impl Iterator<Item = &'a str> {
     let has_failed = |task: &v1::Task| {
-        task.wanted
-            && ["exited", "failed"].contains(&task.state.as_str())
-            && task.exit_code.is_some_and(|code| code != 0)
+        task.wanted && task.has_ended() && task.exit_code.is_some_and(|code| code != 0)
     };
     let users = status.services.iter().filter(|service| volume.used_by.contains(&service.name));
     let jobs = users.filter(|service| !service.stopped && service.schedule.is_empty());
@@ -625,7 +626,7 @@ fn default_target<'a>(
         .volumes
         .iter()
         .filter(|other| other.used_by.iter().any(|user| volume.used_by.contains(user)));
-    let ready = status.nodes.iter().filter(|node| node.state == "ready").map(|node| &node.id);
+    let ready = status.nodes.iter().filter(|node| node.is(NodeState::Ready)).map(|node| &node.id);
     let mut candidates = [volume]
         .into_iter()
         .chain(sibling_volumes)
@@ -711,7 +712,7 @@ fn restored_message(name: &str, node: &v1::Node, restored_backup: &ListedBackup<
 /// Whether the node has joined and still reports to the leader. That includes a draining node, and
 /// one that accepts no connections.
 pub fn is_alive(node: &v1::Node) -> bool {
-    crate::render::status::is_ready(node) || node.state == "draining"
+    crate::render::status::is_ready(node) || node.is(NodeState::Draining)
 }
 
 pub fn node_named<'a>(status: &'a v1::Status, name: &str) -> Result<&'a v1::Node, Failure> {

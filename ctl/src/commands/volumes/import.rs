@@ -28,7 +28,7 @@ use disco_model::{
 use futures_lite::FutureExt as _;
 use proto::{
     v1::{self, volume_input::Input, volume_output::Output},
-    wire::refusal::code_of,
+    wire::refusal::RefusalCode,
 };
 use std::{
     io::{self, BufWriter, Write as _},
@@ -174,7 +174,7 @@ async fn fill(
             }
             Some(Ok(Some(v1::VolumeOutput { output: Some(Output::Data(data)) }))) => break data,
             Some(reply) => {
-                let exists = reply.as_ref().is_err_and(|status| code_of(status) == "taken");
+                let exists = reply.as_ref().is_err_and(|status| RefusalCode::Taken.is_in(status));
                 let replace_hint = format!(
                     "`disco volume restore {} --from {}` replaces it",
                     shell::word(&typed_name),

@@ -17,6 +17,7 @@ use disco_model::{
     projects::{
         deploy::{SERVICE_PREFIX, service_of},
         project::ProjectName,
+        version::VersionStatus,
     },
     services::{condition::Condition, service::service_of_one_off},
 };
@@ -222,13 +223,14 @@ pub fn to_json(
 impl Deploy {
     /// Converts a version of the project into an entry in the page's list of deploys.
     fn of(version: &v1::Version) -> Deploy {
-        // `in_force` is the cluster's name for the project's current version.
-        let outcome = match version.state.as_str() {
-            _ if version.failure.is_some() => Outcome::Failed,
-            "failed" => Outcome::Failed,
-            "waiting" => Outcome::Deploying,
-            "in_force" => Outcome::Deployed,
-            _ => Outcome::Earlier,
+        let outcome = if version.failure.is_some() || version.is(VersionStatus::Failed) {
+            Outcome::Failed
+        } else if version.is(VersionStatus::Waiting) {
+            Outcome::Deploying
+        } else if version.is(VersionStatus::Deployed) {
+            Outcome::Deployed
+        } else {
+            Outcome::Earlier
         };
         Deploy {
             version: Some(version.number),

@@ -338,7 +338,7 @@ pub async fn finish(mut session: ClusterSession, yes: bool) -> Result<Exit, Fail
 fn in_order(status: &v1::Status) -> Vec<&v1::Node> {
     let mut nodes: Vec<&v1::Node> =
         status.nodes.iter().filter(|node| node.is_alive() && !node.is_device()).collect();
-    nodes.sort_by_key(|node| (node.leader, node.role == "manager"));
+    nodes.sort_by_key(|node| (node.leader, node.is_manager()));
     nodes
 }
 

@@ -30,7 +30,6 @@ use crate::{
 use disco_core::logic::levels;
 use disco_model::{
     base::codec,
-    network::certificate::CertificateState,
     problem::Problem,
     projects::{builds::PlannedBuilds, plan_line::PlannedChange, project::ProjectName},
 };
@@ -451,9 +450,8 @@ pub(super) async fn retry_certificates(
     project: &ProjectName,
     status: &v1::Status,
 ) -> Result<(), Failure> {
-    let is_awaited = |certificate: &v1::Certificate| {
-        !certificate.problem.is_empty() || certificate.state != CertificateState::Valid.as_str()
-    };
+    let is_awaited =
+        |certificate: &v1::Certificate| !certificate.problem.is_empty() || !certificate.is_valid();
     if status.certificates.iter().any(is_awaited)
         && status.feature_level >= levels::CERTIFICATE_RETRIES
     {

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     args::GlobalFlags,
-    cluster::{access::Access, client::CallError},
+    cluster::access::Access,
     commands::session::ClusterSession,
     folder::context::Context,
     terminal::{
@@ -35,6 +35,7 @@ use futures_lite::{
 use proto::{
     Spawner,
     v1::{self, deploy_change::Step},
+    wire::refusal::RefusalCode,
 };
 use std::{
     convert::Infallible,
@@ -360,7 +361,7 @@ impl Follower {
     /// has superseded it.
     async fn report(&mut self, step: Step) -> Result<Option<u64>, Failure> {
         let index = match send(&mut self.session.client, &self.source.project(), step).await {
-            Err(CallError::Refused { coded, .. }) if coded.code == "stale" => None,
+            Err(error) if error.is(RefusalCode::Stale) => None,
             sent => Some(sent.context(CANNOT)?),
         };
         self.refresh().await.map(|()| index)

@@ -71,7 +71,7 @@ impl Host {
         node: &v1::Node,
         login: Option<&str>,
     ) -> Result<Host, Failure> {
-        if node.role != "manager" {
+        if !node.is_manager() {
             return Err(Failure::negative(format!("node {} is not a manager", node.name))
                 .because("only a manager can import data from its own machine")
                 .hint(format!("run `disco node promote {}` for the move", node.name)));
