@@ -179,7 +179,8 @@ pub(super) async fn sign(
     view: FleetView,
 ) -> Result<v1::WriteReply, Failure> {
     let what = "cannot publish the statement for the devices";
-    let Some(draft) = view.draft.filter(|_| view.key == Some(key.public())) else {
+    let draft = if view.key == Some(key.public()) { view.draft } else { None };
+    let Some(draft) = draft else {
         return Err(Failure::negative(what).because("the cluster has another fleet key now"));
     };
     // The cluster's clock may be behind the one that has numbered the last statement.

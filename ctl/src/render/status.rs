@@ -97,7 +97,7 @@ fn problem_lines(status: &v1::Status) -> Vec<String> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     let mut lines = Vec::new();
     for index in 0..status.problems.len() {
-        let coded = status.problem_codes.get(index).filter(|_| has_devices);
+        let coded = if has_devices { status.problem_codes.get(index) } else { None };
         let count =
             coded.map(|coded| *counts.entry(&coded.code).and_modify(|it| *it += 1).or_insert(1));
         if count.is_none_or(|count| count <= ALIKE_MAX) {

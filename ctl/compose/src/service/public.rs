@@ -60,7 +60,7 @@ pub(crate) fn read(service: &mut Service) -> Result<Option<Json>, String> {
         service.at_port_of_image = names_no_port;
         set_routes(service, routes);
     }
-    Ok(restrictions.filter(|_| traefik.is_opted_in))
+    Ok(if traefik.is_opted_in { restrictions } else { None })
 }
 
 /// Whether `public` in `x-disco` replaces the names of the service's labels.

@@ -67,7 +67,8 @@ impl Known {
         load: impl FnOnce(&Known) -> Option<(String, Map)>,
     ) -> Findings {
         let mut findings = Findings::default();
-        let Some(login) = self.login_as_giver().filter(|_| self.flags.ends_shell_values) else {
+        let login = if self.flags.ends_shell_values { self.login_as_giver() } else { None };
+        let Some(login) = login else {
             return findings;
         };
         let is_lacking = |entry: &&Entry| {

@@ -22,8 +22,10 @@ const PLAN_MAX: Duration = Duration::from_secs(130);
 const PROGRAM_UPLOAD_TIMEOUT: Duration = Duration::from_secs(300);
 /// Limit for a request that makes a node query an image registry.
 const REGISTRY_MAX: Duration = Duration::from_secs(30);
-const DEVICES_MAX: Duration = Duration::from_secs(30);
-const NEIGHBOURS_MAX: Duration = Duration::from_secs(10);
+/// Limit for a request that makes a node ask all devices for their usage.
+const DEVICE_USAGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Limit for a request that makes a node look for other containers that write to a folder.
+const NEIGHBOURS_TIMEOUT: Duration = Duration::from_secs(10);
 const EVAL_TIMEOUT: Duration = Duration::from_secs(310);
 /// The slowest upload speed to allow for: a write gets one extra second for each this many bytes.
 const WRITE_BYTES_PER_SECOND: usize = 96 * 1024;
@@ -224,7 +226,7 @@ impl Client {
     ) -> Result<v1::MachineReply, CallError> {
         let request =
             &v1::MachineRequest { node: node.to_owned(), neighbours: query, ..Default::default() };
-        self.call_with_timeout(NEIGHBOURS_MAX, worth_another_try, |mut grpc| async move {
+        self.call_with_timeout(NEIGHBOURS_TIMEOUT, worth_another_try, |mut grpc| async move {
             grpc.machine(request.clone()).await
         })
         .await
@@ -267,9 +269,9 @@ impl Client {
     /// is the id of the only node to ask, or empty.
     pub async fn usage_with_devices(&mut self, node: &str) -> Result<v1::UsageReply, CallError> {
         let mut reply = self
-            .call_with_timeout(DEVICES_MAX, worth_another_try, |mut grpc| {
+            .call_with_timeout(DEVICE_USAGE_TIMEOUT, worth_another_try, |mut grpc| {
                 let request = v1::UsageRequest { with_devices: true, node: node.to_owned() };
-                async move { grpc.usage(request_with_timeout(request, DEVICES_MAX)).await }
+                async move { grpc.usage(request_with_timeout(request, DEVICE_USAGE_TIMEOUT)).await }
             })
             .await?;
         // An older release answers for all nodes.

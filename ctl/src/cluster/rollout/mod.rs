@@ -269,9 +269,12 @@ pub async fn until_settled(
     failure = waiting_rollbacks
         .iter()
         .fold(failure, |failure, problem| failure.because(problem.to_string()));
-    let closing_hint = rolled_back_project
-        .filter(|_| rollback_result.is_ok())
-        .and_then(|project| restored::last_line(&status, project, !waiting_rollbacks.is_empty()));
+    let closing_hint = match (rolled_back_project, &rollback_result) {
+        (Some(project), Ok(())) => {
+            restored::last_line(&status, project, !waiting_rollbacks.is_empty())
+        }
+        _ => None,
+    };
     // Another attempt cannot help with an unfinished import, so its advice replaces the usual one.
     let imports = unfinished_imports(&status, |name| wait.names().any(|it| it == name));
     let hints =

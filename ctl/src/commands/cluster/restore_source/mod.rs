@@ -93,7 +93,11 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
         backup,
         places: RestorePlaces { chosen: Some((choice_file, bytes)), ..Default::default() },
         data_until_ms: if args.newest_data { None } else { at_ms },
-        chosen_time: at_ms.filter(|_| saved_time.is_none()).map(|ms| format!("{ms} {given_time}")),
+        chosen_time: if saved_time.is_none() {
+            at_ms.map(|ms| format!("{ms} {given_time}"))
+        } else {
+            None
+        },
         services_with_newer_data: BTreeSet::new(),
         warnings: Vec::new(),
     };
