@@ -47,7 +47,7 @@ fn kind_of(spec: &Spec, operand: &str) -> Option<&'static str> {
         (_, "NODE") => Some("nodes"),
         (_, "INSTANCE") => Some("instances"),
         (
-            ["volume", "inspect" | "rm" | "move" | "backup" | "copies" | "restore" | "password"],
+            ["volume", "inspect" | "rm" | "move" | "backup" | "backups" | "restore" | "password"],
             "NAME",
         ) => Some("volumes"),
         (["image", "rm"], "NAME") => Some("images"),

@@ -33,7 +33,6 @@ const HINTS: &[(&str, &str)] = &[
     ("push,load", "`disco image push` sends an image to the cluster"),
     ("rmi,down --rmi", "`disco image rm` removes a pushed image"),
     ("volumes", "`disco volume ls` lists the volumes"),
-    ("backup list,backup ls", "`disco volume copies NAME` lists the backups of one volume"),
     ("network", "`disco link ls` shows which services may call each other"),
     ("inspect", "`disco service inspect SERVICE` shows a service"),
     ("attach", "`disco logs -f` follows the output, and `disco exec` opens a shell"),

@@ -126,7 +126,7 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
 fn expected_for(name: &str) -> Expected {
     match name.trim_end_matches("...") {
         "FILE" | "COMPOSE_FILE" | "PATH" | "DIR" | "D" | "FOLDER" | "BINARY" => Expected::Path,
-        "PLACE" | "TOKEN" => Expected::Unknown,
+        "DESTINATION" | "TOKEN" => Expected::Unknown,
         _ => Expected::Name,
     }
 }
@@ -221,9 +221,12 @@ impl PartialCommandLine {
         parser: &mut lexopt::Parser,
         redactor: &mut Redactor,
     ) -> Result<(), Failure> {
-        let Some(spec) = self.spec else {
-            self.command_words.push(word);
-            self.spec = table::find(&self.command_words);
+        // `backup` is a command, and so is `backup list`.
+        let longer_name = [&self.command_words[..], std::slice::from_ref(&word)].concat();
+        let longer = table::find(&longer_name);
+        let is_operand = longer.is_none() || !self.arguments.operands.is_empty();
+        let (Some(spec), true) = (self.spec, is_operand) else {
+            (self.command_words, self.spec) = (longer_name, longer);
             if self.spec.is_none() && !self.wants_help && !table::is_group(&self.command_words) {
                 return Err(table::unknown_command(&self.command_words));
             }

@@ -37,22 +37,23 @@ pub fn show_progress(meter: &ProgressBar, status: &v1::Status, verb: &str, names
 /// volumes of which only backups remain.
 pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     let mut table =
-        Table::new(&["VOLUME", "NODE", "USED BY", "AGE", "NEWEST COPY", "PROVED", "NOTE"]);
+        Table::new(&["VOLUME", "NODE", "USED BY", "AGE", "NEWEST BACKUP", "VERIFIED", "NOTE"]);
 
     for volume in &status.volumes {
         let users =
             if volume.used_by.is_empty() { "-".to_owned() } else { volume.used_by.join(" ") };
-        // "PROVED" is the age of the newest backup that was verified by reading it back.
-        let proved =
+        // "VERIFIED" is the age of the newest backup that was read back and checked.
+        let verified =
             volume.copies.iter().map(|backups| backups.proved_ms).max().filter(|at_ms| *at_ms > 0);
-        let proved = proved.map_or("-".to_owned(), |at_ms| format!("{} ago", age(now_ms, at_ms)));
+        let verified =
+            verified.map_or("-".to_owned(), |at_ms| format!("{} ago", age(now_ms, at_ms)));
         table.row(&[
             &volume.name,
             node_of(volume, status),
             &users,
             &age(now_ms, volume.made_ms),
             &newest_backup_cell(volume, status, now_ms),
-            &proved,
+            &verified,
             &volume_note(volume, status),
         ]);
     }
@@ -284,7 +285,7 @@ pub fn shrunk(volume: &v1::Volume) -> Option<String> {
 /// has lost most of its data, or its data was replaced after that backup.
 pub fn doubt(volume: &v1::Volume) -> Option<String> {
     let replaced = format!(
-        "has data that has since been replaced: `disco volume copies {}` lists all backups",
+        "has data that has since been replaced: `disco volume backups {}` lists all backups",
         shell::word(&volume.name)
     );
     let doubt = shrunk(volume).or(latest(volume)?.of_other_data.then_some(replaced))?;
@@ -361,7 +362,7 @@ pub fn copies(volume: &v1::Volume) -> Vec<ListedBackup<'_>> {
 /// A table with one line for each backup. The times have milliseconds, so that passing one to
 /// `--at` selects exactly that backup.
 pub fn copies_table(volume: &v1::Volume, status: &v1::Status, now_ms: u64, paint: Paint) -> String {
-    let mut table = Table::new(&["TIME", "AGE", "ON", "SNAPSHOT"]);
+    let mut table = Table::new(&["TIME", "AGE", "ON", "ID"]);
     for backup @ ListedBackup { at_ms, snapshot, place } in copies(volume) {
         // `place` is the backup's repository. Add a warning if the backup may be unusable.
         let doubt = if place.damaged {
@@ -521,7 +522,7 @@ pub fn details(
         let node = keeper_of(backups, status);
         lines.push((
             "newest backup",
-            format!("{age} ago on {node}, {}; snapshot {}", size(backups.bytes), backups.snapshot),
+            format!("{age} ago on {node}, {}; id {}", size(backups.bytes), backups.snapshot),
         ));
     }
     // A backup pauses the volume's services while it copies the changed files. That is quick if the
@@ -623,11 +624,11 @@ mod tests {
         status.given_up_volumes =
             vec![v1::Volume { deleted_ms: 61_000 + 3 * 86_400_000, ..volume("data", 1, &[]) }];
         let expected = "\
-VOLUME       NODE  USED BY  AGE  NEWEST COPY    PROVED   NOTE
-data         n2    db       60s  30s ago on n1  60s ago  n2 is lost; `disco volume restore data` restores the backup
-shop/data    n1    db       60s  30s ago on n2  60s ago  no new backup: the disk is full
-/mnt/photos  n1    -        60s  -              -        its data has no backup yet
-data.3       n1    -        60s  -              -        in the trash, deleted in 3d; `disco volume restore data.3`
+VOLUME       NODE  USED BY  AGE  NEWEST BACKUP  VERIFIED  NOTE
+data         n2    db       60s  30s ago on n1  60s ago   n2 is lost; `disco volume restore data` restores the backup
+shop/data    n1    db       60s  30s ago on n2  60s ago   no new backup: the disk is full
+/mnt/photos  n1    -        60s  -              -         its data has no backup yet
+data.3       n1    -        60s  -              -         in the trash, deleted in 3d; `disco volume restore data.3`
 ";
         let squeeze = |text: &str| {
             text.lines()

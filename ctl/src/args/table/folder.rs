@@ -309,11 +309,11 @@ give it as `./list`.",
     },
     command! {
         words: ["restore"],
-        operands: [source = needs("PLACE")],
+        operands: [source = needs("DESTINATION")],
         flags: [
             endpoint = valued("endpoint", "URL", "the address of a bucket that is not at AWS"),
             region = valued("region", "REGION", "the bucket's region"),
-            cluster = valued("cluster", "ID", "which cluster, if the place has several"),
+            cluster = valued("cluster", "ID", "which cluster, if the destination has several"),
             at = valued(
                 "at",
                 "TIME",
@@ -322,13 +322,13 @@ give it as `./list`.",
             ),
             newest_data = switch("newest-data", "with --at: give the volumes their newest backups instead"),
             drill = switch("drill", "only try it, in a cluster that is cut off from the world (docs/guides/drill.md)"),
-            as_is = switch("as-is", "if PLACE is a file: restore its services, even if its bucket or folder has a newer backup"),
+            as_is = switch("as-is", "if DESTINATION is a file: restore its services, even if its bucket or folder has a newer backup"),
             yes = YES,
         ],
         summary: "create a new cluster from its backups",
-        about: "PLACE is where the backups are: s3://BUCKET/FOLDER, a folder on the new server, or a file that `disco backup` wrote. The
-command shows what it finds there, and asks for confirmation. It then creates the cluster, fills the volumes, and waits until the
-services run.
+        about: "DESTINATION is where the backups are: s3://BUCKET/FOLDER, a folder on the new server, or a file that `disco backup` wrote.
+The command shows what it finds there, and asks for confirmation. It then creates the cluster, fills the volumes, and waits until
+the services run.
 
 Run `disco restore` in a project folder that is not connected to a cluster yet. If that folder has a client.js, the script that
 describes the machines, the command creates the cluster on them. If it has only a Compose file, the command starts a node on this
@@ -412,7 +412,7 @@ pub(super) fn version(text: Option<String>) -> Result<Option<u32>, Failure> {
 }
 
 /// Words that make `disco backup WORD` list the backups of volumes. Otherwise the word would be
-/// taken as a file name, and `disco backup list` would set the backup passphrase.
+/// taken as a file name, and `disco backup show` would set the backup passphrase.
 const LISTING_WORDS: [&str; 10] =
     ["list", "ls", "ps", "show", "status", "info", "history", "log", "copies", "snapshots"];
 

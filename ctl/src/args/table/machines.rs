@@ -220,7 +220,7 @@ a while.",
 By default, a task that uses a volume stays on the node, because its data is there. Add --volumes to move all volumes and their
 tasks too. The command then exits when the services run again.
 
-A task moves even without --volumes if its volume has a live copy on another node (the option `mirrors`), or is on a cloud disk
+A task moves even without --volumes if its volume has a mirror on another node (the option `mirrors`), or is on a cloud disk
 of its own (the option `disk`).",
         parse: match (volumes, to) {
             (true, _) if off || !wait => {

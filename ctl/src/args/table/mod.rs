@@ -399,14 +399,14 @@ const HIDDEN: &[Spec] = &[command! {
     parse: Ok(Command::Names(kind)),
 }];
 
-/// Other words for a command. `volume backups` must not be taken for a misspelt `volume backup`.
-const ALIASES: &[(&[&str], &[&str])] =
-    &[(&["volume", "backups"], &["volume", "copies"]), (&["backups"], &["volume", "copies"])];
+/// Other words for `disco volume backups`, the only command that has any.
+const BACKUPS_ALIASES: [&[&str]; 4] =
+    [&["volume", "copies"], &["backups"], &["backup", "list"], &["backup", "ls"]];
 
 /// The command with exactly these words, or with this alias.
 pub fn find(words: &[String]) -> Option<&'static Spec> {
-    if let Some((_, meant)) = ALIASES.iter().find(|(alias, _)| alias.iter().eq(words.iter())) {
-        return commands().find(|spec| spec.words == *meant);
+    if BACKUPS_ALIASES.iter().any(|alias| alias.iter().eq(words.iter())) {
+        return commands().find(|spec| spec.words == ["volume", "backups"]);
     }
     commands().chain(HIDDEN).find(|s| s.words.iter().eq(words.iter()))
 }

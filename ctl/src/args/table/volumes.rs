@@ -124,7 +124,7 @@ pub(super) const AT: Valued = valued(
 pub(super) const SNAPSHOT: Valued = valued(
     "snapshot",
     "ID",
-    "use the backup with this id, as `disco volume copies` or restic shows it, or `latest`",
+    "use the backup with this id, as `disco volume backups` or restic shows it, or `latest`",
 );
 
 #[rustfmt::skip]
@@ -245,7 +245,7 @@ such a volume does not end the disk's cost: AWS charges for the disk until the v
         summary: "bring back a volume from the trash, or restore it from a backup",
         about: "disco volume restore data --to n3        # restore onto the node n3, if the volume's node is lost
 disco volume restore data --as old       # as a second volume, to compare the two
-disco volume restore data --at 3d        # from 3 days ago; `disco volume copies data` lists the times
+disco volume restore data --at 3d        # from 3 days ago; `disco volume backups data` lists the times
 disco volume restore data --from ./saved # from a local folder instead of a backup
 
 If a volume called NAME is in the trash, the command brings it back with its data. If the trash has several, choose one as
@@ -290,7 +290,7 @@ node as NODE.
 A volume on a cloud disk of its own (the option `disk`) is not copied. Its disk is attached to the new node, which must be in the
 same zone.
 
-A volume with the option `mirrors` has a live copy, its mirror, on a second node. To move such a volume, Disco first makes NODE
+A volume with the option `mirrors` has a mirror on a second node. To move such a volume, Disco first makes NODE
 the mirror in place of that second node, while the services run. When NODE has caught up, the roles are swapped: the services
 restart on NODE, and the node that they left holds the mirror.",
         parse: Ok(Command::Volume(VolumeCommand::Move { name, node, yes })),
@@ -299,13 +299,13 @@ restart on NODE, and the node that they left holds the mirror.",
         words: ["volume", "promote"],
         operands: [name = needs("NAME"), node = needs("NODE")],
         flags: [yes = YES],
-        summary: "choose which node's copy of a mirrored volume to keep",
+        summary: "choose which node's data of a mirrored volume to keep",
         about: "A mirrored volume has its data on two nodes. If the cluster cannot tell that either node has all writes, the volume waits.
 This command continues with the data on NODE, which must be one of the two, and loses the writes that only the other node has. To
 lose nothing, bring both nodes back instead.
 
-You can also use the command if the two copies of a mirrored volume differ. The volume's services then restart on NODE, and the
-data on NODE replaces that on the other node.",
+You can also use the command if the two nodes of a mirrored volume have different data. The volume's services then restart on
+NODE, and the data on NODE replaces that on the other node.",
         parse: Ok(Command::Volume(VolumeCommand::Promote { name, node, yes })),
     },
     command! {
@@ -332,12 +332,12 @@ keeps the whole repository with the newest intact backup, and deletes the older 
         parse: Ok(Command::Volume(VolumeCommand::Forget { name, yes })),
     },
     command! {
-        words: ["volume", "copies"],
+        words: ["volume", "backups"],
         operands: [name = may_have("NAME")],
         summary: "list the backups of a volume, or of all volumes, the oldest first",
         about: "The times are in this machine's time zone. To restore one of the backups, run `disco volume restore NAME --at TIME`.
 
-`disco volume backups` is another name for this command.",
+`disco backup list` and `disco volume copies` are other names for this command.",
         parse: Ok(Command::Volume(VolumeCommand::Copies { name })),
     },
     command! {
@@ -372,7 +372,7 @@ A service waits if the disk of a host path that it mounts is not mounted, or if 
 that path as NAME to start the service with whatever files are at the path now.
 
 If a folder that services mount read-only has different files on different nodes, give its path as NAME to let tasks use those
-copies as they are.",
+files as they are.",
         parse: match (name, failover) {
             (Some(name), false) => Ok(Command::Volume(VolumeCommand::Accept { name })),
             (None, true) => Ok(Command::Volume(VolumeCommand::AcceptFailover)),
@@ -470,6 +470,12 @@ mod tests {
                 "volume backups data",
                 Command::Volume(VolumeCommand::Copies { name: Some("data".into()) }),
             ),
+            (
+                "backup list data",
+                Command::Volume(VolumeCommand::Copies { name: Some("data".into()) }),
+            ),
+            ("help backup list", Command::Help(vec!["backup".into(), "list".into()])),
+            ("backup ls --help", Command::Help(vec!["backup".into(), "ls".into()])),
             ("volume backups", Command::Volume(VolumeCommand::Copies { name: None })),
             (
                 "volume password data",

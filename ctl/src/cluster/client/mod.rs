@@ -52,8 +52,9 @@ use tonic::{Code, Response, Status};
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The hint for a cluster that has lost all its managers and their disks.
-pub const RESTORE_HINT: &str = "if all servers are lost, `disco restore PLACE` makes a new cluster from the \
-    bucket, folder or file with the backups: run it in a copy of this folder without .disco";
+pub const RESTORE_HINT: &str = "if all servers are lost, `disco restore DESTINATION` makes \
+    a new cluster from the bucket, folder or file with the backups: run it in a copy of this \
+    folder without .disco";
 /// Replaces [`RESTORE_HINT`] where volumes can have disks that outlive the servers.
 const DISKS_FIRST_HINT: &str = "if all servers are lost, first run `disco bootstrap` in the folder that \
     made the cluster: once no instance is left, it lists the disks that still have the newest data, and \

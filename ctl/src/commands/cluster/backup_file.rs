@@ -5,10 +5,7 @@
 //! cluster stores the key as a secret, and uses it to encrypt all later backups.
 
 use crate::{
-    cluster::{
-        client::Client,
-        status_watch::StatusWatch,
-    },
+    cluster::{client::Client, status_watch::StatusWatch},
     commands::{fleet_key, projects::secret, session::ClusterSession},
     folder::{
         context::Context,

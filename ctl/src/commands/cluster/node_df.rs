@@ -49,14 +49,9 @@ pub(in crate::commands) async fn show(
         let items = items(status, &reply);
         for item in &items {
             let files = item.files.map(|files| files.to_string()).unwrap_or_default();
-            table.row(&[
-                &node.name,
-                &item.kind,
-                &item.name,
-                &size(item.bytes),
-                &files,
-                &item.remedy,
-            ]);
+            // JSON keeps the released name of this kind.
+            let kind = if item.kind == "copies" { "backups" } else { &item.kind };
+            table.row(&[&node.name, kind, &item.name, &size(item.bytes), &files, &item.remedy]);
         }
         table.row(&[
             &node.name,

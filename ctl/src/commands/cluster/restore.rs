@@ -1,5 +1,5 @@
-//! `disco restore PLACE`: creates a new cluster, as `disco bootstrap` does, and fills it from
-//! backups. `PLACE` is a backup file, or a bucket or folder with backups.
+//! `disco restore DESTINATION`: creates a new cluster, as `disco bootstrap` does, and fills it from
+//! backups. `DESTINATION` is a backup file, or a bucket or folder with backups.
 //!
 //! The services and secrets come from a snapshot of the old cluster's state. The volumes' data is
 //! backed up separately, and may be newer than that snapshot.

@@ -309,7 +309,7 @@ pub fn choose<'a>(
     let no_such_backup = |reason: String| {
         Failure::negative(error_summary)
             .because(reason)
-            .hint(format!("`disco volume copies {}` lists them", shell::word(&volume.name)))
+            .hint(format!("`disco volume backups {}` lists them", shell::word(&volume.name)))
     };
 
     if let Some(id) = snapshot.filter(|id| *id != LATEST) {
@@ -611,7 +611,8 @@ fn default_target<'a>(
             return Err(Failure::negative(format!("cannot restore volume `{name}` on its node"))
                 .because("that node is off, or was removed")
                 .hint(
-                    "`--to NODE` names its replacement, and `--as NAME` makes a copy on a server",
+                    "`--to NODE` names its replacement, and `--as NAME` makes another volume \
+                     on a server",
                 ));
         }
     }

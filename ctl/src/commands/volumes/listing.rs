@@ -1,4 +1,4 @@
-//! `disco volume copies [NAME]` and `disco backup list`: list the backups of volumes.
+//! `disco volume backups [NAME]` and `disco backup list`: list the backups of volumes.
 
 use super::lookup;
 use crate::{

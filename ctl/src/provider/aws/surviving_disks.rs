@@ -101,12 +101,12 @@ pub(super) fn all_machines_gone(aws: &AwsProvider) -> Failure {
             )
         })
     });
-    // `PLACE` stands for the location of the backups. In step 1, cluster.js may fail because the
-    // new cluster lacks the images and secrets that step 2 supplies.
+    // In step 1, cluster.js may fail because the new cluster lacks the images and secrets that
+    // step 2 supplies.
     let hint = format!(
         "to continue with this data, copy this folder without .disco, and in the copy:\n  \
-         1. make a new cluster: `disco restore PLACE` if you have backups, or else `disco bootstrap`, \
-         which may fail at cluster.js until the next step\n  \
+         1. make a new cluster: `disco restore DESTINATION` if you have backups, or else \
+         `disco bootstrap`, which may fail at cluster.js until the next step\n  \
          2. only without backups: push your images (`disco image push`), set your secrets (`disco \
          secret set`), and then run `disco apply`, which creates the volumes and their new disks\n  \
          3. give each volume the data of its disk:{}\n\

@@ -581,7 +581,7 @@ fn a_copy_that_finds_damage_begins_a_new_repository_but_only_once() {
     );
     assert_eq!(
         cluster.notes(),
-        ["older backups of volume data may be damaged: `disco volume copies data` shows which"]
+        ["older backups of volume data may be damaged: `disco volume backups data` shows which"]
     );
 }
 

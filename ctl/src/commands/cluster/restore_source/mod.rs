@@ -369,7 +369,7 @@ impl Source {
             // Warn that this volume has been replaced since the older backup.
             self.warnings.push(format!(
                 "volume {name} was recreated, restored or moved after this file was written: after \
-                 the restore, `disco volume copies` lists the backups of its earlier data too"
+                 the restore, `disco volume backups` lists the backups of its earlier data too"
             ));
         }
 
@@ -404,7 +404,7 @@ impl Source {
                 None => "its volume data",
             };
             self.warnings.push(format!(
-                "{text}: only {used} is used; `disco restore PLACE` restores all of it"
+                "{text}: only {used} is used; `disco restore DESTINATION` restores all of it"
             ));
             self.backup.adopt_devices_of(&newer.backup);
             self.backup.adopt_volume_backups_of(&newer.backup);
@@ -429,7 +429,7 @@ impl Source {
         {
             self.warnings.push(format!(
                 "the backup destination also has a restored copy of this cluster with a newer \
-                 backup, {} old: `disco restore PLACE --cluster {}` restores that copy",
+                 backup, {} old: `disco restore DESTINATION --cluster {}` restores that copy",
                 age(now_ms(), other.at_ms),
                 other.state.cluster
             ));

@@ -123,7 +123,8 @@ pub(super) fn report(
     unproven.retain(|path| volumes.iter().all(|row| row.name != *path));
     volumes.extend(unproven.iter().map(|path| Row {
         name: path.clone(),
-        result: "not proven",
+        // Programs rely on the released value.
+        result: if out.json { "not proven" } else { "not verified" },
         detail: "the drill did not get it from the backups".into(),
     }));
 

@@ -153,8 +153,8 @@ struct Findings {
 impl Findings {
     /// Returns the findings for a folder that has no cluster.js and gets none.
     fn without_script() -> Findings {
-        let next_step = "`disco restore PLACE` brings a cluster back from its backups, and `disco \
-                         bootstrap` makes an empty one";
+        let next_step = "`disco restore DESTINATION` brings a cluster back from its backups, \
+                         and `disco bootstrap` makes an empty one";
         Findings { notes: Vec::new(), first_stack: None, is_in_docker: false, next_step }
     }
 }

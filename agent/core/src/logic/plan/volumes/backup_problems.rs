@@ -115,7 +115,7 @@ fn damage(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<String
     let is_recent = input.cluster_time_ms() < found_ms.saturating_add(DAMAGE_NOTED_MS);
     is_recent.then(|| {
         format!(
-            "older backups of volume {name} may be damaged: `disco volume copies {}` shows \
+            "older backups of volume {name} may be damaged: `disco volume backups {}` shows \
              which",
             shell::word(&name)
         )
