@@ -5,7 +5,7 @@
 //! encoded text.
 
 use crate::{Filter, Tags};
-use std::fmt::Write as _;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 /// Builds the body of a request. Options without a value are left out, because EC2 does not treat
 /// an empty value as missing.
@@ -92,19 +92,15 @@ impl Form {
     }
 }
 
+/// All but the unreserved characters of RFC 3986.
+pub(crate) const RESERVED: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+
 /// Encodes a form value (WHATWG URL, "application/x-www-form-urlencoded"): RFC 3986's unreserved
 /// characters stay, a space becomes `+`, and each other byte becomes `%` and two upper-case hex
 /// digits. AWS accepts `%20` for a space as well, but its own clients send `+`.
 pub(crate) fn encode(value: &str, into: &mut String) {
-    for byte in value.bytes() {
-        match byte {
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => {
-                into.push(char::from(byte))
-            }
-            b' ' => into.push('+'),
-            _ => write!(into, "%{byte:02X}").expect("writing to a String cannot fail"),
-        }
-    }
+    into.push_str(&utf8_percent_encode(value, RESERVED).to_string().replace("%20", "+"));
 }
 
 #[cfg(test)]

@@ -7,18 +7,23 @@
 use crate::{
     Request, Scope, Source, Style,
     connect::{HttpConnector, SocketWatcher},
+    form::RESERVED,
     http,
     reply::{self, Element},
     sign::sign_body,
 };
 use aws_sigv4::http_request::SignableBody;
 use base64::{Engine, prelude::BASE64_STANDARD};
+use percent_encoding::{AsciiSet, utf8_percent_encode};
 use std::{
     fs::File,
     io::{self, ErrorKind, Read, Seek},
     time::{Duration, SystemTime},
 };
 use ureq::{Agent, tls::TlsConfig};
+
+/// The characters that Signature Version 4 requires to be percent-encoded in an object's key.
+const RESERVED_IN_PATH: &AsciiSet = &RESERVED.remove(b'/');
 
 const STYLE: Style = Style {
     encode_path_twice: false,
@@ -115,7 +120,7 @@ impl S3 {
         let agent = http::agent_with(TlsConfig::default(), ATTEMPT_MAX, HttpConnector::new(None));
         S3 {
             agent,
-            url: format!("{endpoint}/{}", encoded(bucket, b"")),
+            url: format!("{endpoint}/{}", utf8_percent_encode(bucket, RESERVED)),
             region: region.to_owned(),
             credentials: Box::new(credentials),
             on_retry: |_, _| {},
@@ -193,12 +198,12 @@ impl S3 {
     fn list_with(&self, query: &str, prefix: &str, page: Option<&str>) -> io::Result<Objects> {
         const ACTION: &str = "ListObjectsV2";
         let page = page
-            .map(|token| format!("continuation-token={}&", encoded(token, b"")))
+            .map(|token| format!("continuation-token={}&", utf8_percent_encode(token, RESERVED)))
             .unwrap_or_default();
         let url = format!(
             "{}?{page}{query}list-type=2&max-keys={PAGE}&prefix={}",
             self.url,
-            encoded(prefix, b"")
+            utf8_percent_encode(prefix, RESERVED)
         );
         let text =
             String::from_utf8(self.call(&Call { method: "GET", url, range: None, body: None })?)
@@ -227,7 +232,7 @@ impl S3 {
     fn about(&self, method: &'static str, key: &str) -> Call<'static> {
         Call {
             method,
-            url: format!("{}/{}", self.url, encoded(key, b"/")),
+            url: format!("{}/{}", self.url, utf8_percent_encode(key, RESERVED_IN_PATH)),
             range: None,
             body: None,
         }
@@ -363,16 +368,6 @@ fn error_field(body: &[u8], name: &'static str) -> Option<String> {
     let text = String::from_utf8_lossy(body);
     let document = reply::parse("S3", &text).ok()?;
     Element::root("S3", &document).string(name)
-}
-
-/// Percent-encodes `text` as required by Signature Version 4. `also` lists further bytes that are
-/// left unencoded.
-fn encoded(text: &str, also: &[u8]) -> String {
-    let stays =
-        |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) || also.contains(&byte);
-    text.bytes()
-        .map(|byte| if stays(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
-        .collect()
 }
 
 #[cfg(test)]

@@ -217,14 +217,8 @@ impl Shown {
 /// Returns the value of `name` in a URL's query, with its `%XX` escapes decoded.
 fn value(query: &str, name: &str) -> Option<String> {
     let mut pairs = query.split('&').map(|part| part.split_once('=').unwrap_or((part, "")));
-    let mut pieces = pairs.find(|(key, _)| *key == name)?.1.split('%');
-    let mut bytes = pieces.next()?.as_bytes().to_vec();
-    for piece in pieces {
-        let (digits, rest) = piece.split_at_checked(2)?;
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        bytes.extend_from_slice(rest.as_bytes());
-    }
-    String::from_utf8(bytes).ok()
+    let (_, escaped) = pairs.find(|(key, _)| *key == name)?;
+    Some(percent_encoding::percent_decode_str(escaped).decode_utf8().ok()?.into_owned())
 }
 
 struct LogSelection {
