@@ -384,6 +384,7 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
         ("check_backups", check_backups),
         ("check_deploy", check_deploy),
         ("check_schedule", check_schedule),
+        ("parse_json", super::json::parse),
         ("display", display),
         ("duration_ms", duration),
     ];

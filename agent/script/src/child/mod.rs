@@ -11,6 +11,7 @@ mod exception;
 mod fetch;
 mod job_queue;
 mod jobs;
+mod json;
 mod loader;
 mod natives;
 mod prelude;

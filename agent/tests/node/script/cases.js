@@ -86,6 +86,15 @@ const cryptography = [
   () => crypto.getRandomValues(new Float32Array(1)),
 ];
 
+const json = [
+  ...each(['{"b":1,"2":[],"a":{"1":null},"b":true}', ' "\\u00fc\\ud83d\\ude00\\n" ', "[[],{}]", "", "[1,]", "{} {}", "01", "'a'", 7, null, undefined], JSON.parse),
+  ...each(["0.30000000000000004", "1.7976931348623157e308", "5e-324", "2.2250738585072011e-308", "18446744073709551615", "-9007199254740993", "4294967296"], JSON.parse),
+  () => Object.is(JSON.parse("-0"), -0),
+  () => ((value) => [Object.keys(value), value.admin ?? null, value instanceof Object])(JSON.parse('{"__proto__":{"admin":true}}')),
+  () => JSON.parse('[{"a":1,"b":2},{"a":3,"b":4}]').map((row, place) => (place ? row : Object.assign(row, { c: delete row.a }))),
+  () => JSON.parse('{"a":[1,2]}', (_, value) => (typeof value === "number" ? value * 2 : value)),
+];
+
 const runtime = [
   () => {
     const value = { at: winter, map: new Map([[1, new Set([2])]]), bytes: utf8("ab"), pattern: /a/g, error: new RangeError("no"), list: [undefined] };
@@ -310,7 +319,7 @@ function requests(server) {
 /** Each answer as JSON. Of an error, only the name counts. */
 export async function answers(server) {
   const found = [];
-  for (const [topic, cases] of Object.entries({ urls, encodings, cryptography, runtime, dates, texts, locales, modules, certificates, commands, requests: requests(server) }))
+  for (const [topic, cases] of Object.entries({ urls, encodings, cryptography, json, runtime, dates, texts, locales, modules, certificates, commands, requests: requests(server) }))
     for (const [number, run] of cases.entries()) {
       const answer = await (async () => JSON.stringify(await run()))().catch((error) => `throws ${error.name}`);
       // Some releases of Node put a narrow space before AM and PM.

@@ -17,7 +17,10 @@
     const json = stringify(value, replacer, space);
     return loaded.secrets ? loaded.secrets.into_json(json) : json;
   };
-  JSON.parse = (json, reviver) => parse(loaded.secrets ? loaded.secrets.out_of_json(json) : json, reviver);
+  JSON.parse = (json, reviver) => {
+    const plain = loaded.secrets ? loaded.secrets.out_of_json(json) : json;
+    return reviver === undefined ? native.parse_json(plain) : parse(plain, reviver);
+  };
 
   /** Names a secret of the project. Scripts never see its value. */
   function secret(name, options, list) {
