@@ -1,8 +1,10 @@
 //! Tests the limits of a large cluster. The simulator plays one (`--nodes`).
 
-use crate::support::cluster::{Cluster, spec};
+use crate::support::cluster::{Cluster, container, spec};
 use disco_core::logic::state::CommandOutcome;
-use disco_model::{cluster::settings::SettingsChange, command::Command};
+use disco_model::{
+    cluster::settings::SettingsChange, command::Command, services::condition::Condition,
+};
 
 #[test]
 fn more_than_64_nodes_need_a_finished_upgrade() {
@@ -40,4 +42,30 @@ fn many_tasks_are_placed_in_several_plans_up_to_the_limit_of_the_cluster() {
     assert_eq!([(); 5].map(|()| cluster.plan().len()), [256, 256, 256, 256, 0]);
     assert_eq!(cluster.spread("a"), [40; 25]);
     assert_eq!(cluster.unplaced()["b"], ["the cluster has 1024 tasks already, which is its limit"]);
+}
+
+#[test]
+fn a_restart_of_200_services_on_one_node_waits_for_room_and_is_not_blocked() {
+    let mut cluster = Cluster::new(1);
+    let names: Vec<String> = (0..200).map(|number| format!("s{number}")).collect();
+    names.iter().for_each(|name| cluster.set(name, container("web", 1)));
+    cluster.settle();
+    for name in &names {
+        cluster.apply(Command::ServiceRestart(name.clone()));
+    }
+    // Each old task counts until its successor has started, and the node is slow to start them.
+    while !cluster.state.tasks.values().any(|task| task.inherits_files_from.is_some()) {
+        cluster.run_orders();
+        cluster.plan();
+    }
+    cluster.plan();
+    let (waiting, reasons) = cluster.unplaced().pop_first().expect("the node is full");
+    assert_eq!(reasons, ["each node has 256 tasks already"]);
+    cluster.advance(20_000);
+    cluster.plan();
+    assert!(matches!(cluster.condition(&waiting), Condition::Progressing(_)));
+
+    cluster.settle();
+    assert_eq!(cluster.state.tasks.len(), 200);
+    assert_eq!(cluster.condition(&waiting), Condition::Ready);
 }

@@ -31,11 +31,13 @@ pub(super) struct Waits<'a> {
     pub assessor: Assessor<'a>,
     /// Computed on first use, because most waits do not need it.
     capacity: OnceCell<FreeCapacity<'a>>,
+    later_capacity: OnceCell<FreeCapacity<'a>>,
 }
 
 impl<'a> Waits<'a> {
     pub(super) fn new(state: &'a State, node_conditions: &'a Conditions) -> Waits<'a> {
-        Waits { state, node_conditions, assessor: Assessor::new(state), capacity: OnceCell::new() }
+        let (capacity, later_capacity) = Default::default();
+        Waits { state, node_conditions, assessor: Assessor::new(state), capacity, later_capacity }
     }
 
     /// Returns why `service` waits, or `None` if it has no wait to time. Outside an update, a service
@@ -145,8 +147,7 @@ impl<'a> Waits<'a> {
         let is_rest_done = wanted().count() >= desired
             && wanted().all(|task| is_absent(&task) || task.version == service.version);
         let cannot_move = || {
-            is_pinned_by_sidecar(state, kept)
-                || !self.fits(service, self.capacity().after_stopping_tasks_exit())
+            is_pinned_by_sidecar(state, kept) || !self.fits(service, self.later_capacity().clone())
         };
         (is_rest_done && cannot_move()).then_some(kept.node)
     }
@@ -169,12 +170,13 @@ impl<'a> Waits<'a> {
         Some(absent_nodes.find(|node| suits(node))?.id)
     }
 
-    /// Whether the service's next task needs a port, a volume or resources of a stopping task.
+    /// Whether the service's next task needs a port, a volume or resources of a stopping task, or
+    /// that task's place among the tasks of a node.
     fn awaits_stopping_task(&self, service: &'a ServiceRecord) -> bool {
         let state = self.state;
-        state.tasks.values().any(|task| !task.should_run && state.is_alive(task))
+        state.tasks.values().any(|task| !task.should_run && !state.is_lost(task.node))
             && !self.fits(service, self.capacity().clone())
-            && self.fits(service, self.capacity().after_stopping_tasks_exit())
+            && self.fits(service, self.later_capacity().clone())
     }
 
     /// For a service with `place.at_most_one` whose next task would fit: returns the task on a lost
@@ -202,6 +204,10 @@ impl<'a> Waits<'a> {
 
     fn capacity(&self) -> &FreeCapacity<'a> {
         self.capacity.get_or_init(|| FreeCapacity::new(self.state))
+    }
+
+    fn later_capacity(&self) -> &FreeCapacity<'a> {
+        self.later_capacity.get_or_init(|| self.capacity().after_stopping_tasks_exit())
     }
 }
 

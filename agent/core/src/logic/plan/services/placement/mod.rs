@@ -37,7 +37,7 @@ pub struct FreeCapacity<'a> {
     volume_nodes: BTreeMap<&'a str, NodeId>,
     /// The node of each folder that the replicas of this plan write to.
     folder_nodes: BTreeMap<&'a str, NodeId>,
-    /// The tasks whose resources `release_task` has freed.
+    /// The tasks that `forget_task` has taken out.
     freed: BTreeSet<TaskNumber>,
     /// For a service whose network others share: the node with their volumes.
     sidecar_volume_nodes: BTreeMap<&'a str, NodeId>,
@@ -280,19 +280,30 @@ impl<'a> FreeCapacity<'a> {
     /// Frees the resources of a task as if it had ended, so that the caller can test what would fit
     /// afterwards.
     pub(crate) fn release_task(&mut self, task: &'a TaskRecord) {
-        if task.last_report.state.ended() || !self.freed.insert(task.number) {
+        if !task.last_report.state.ended() {
+            self.forget_task(task);
+        }
+    }
+
+    /// Takes a task out as if its record were deleted. Even a task that has ended counts toward the
+    /// limits on the number and size of tasks.
+    fn forget_task(&mut self, task: &'a TaskRecord) {
+        let Some(capacity) = self.nodes.get_mut(&task.node) else { return };
+        if !self.freed.insert(task.number) {
             return;
         }
-        let Some(capacity) = self.nodes.get_mut(&task.node) else {
-            return;
-        };
-        self.measured_memory.give_back(task);
+        let holds_resources = !task.last_report.state.ended();
+        if holds_resources {
+            self.measured_memory.give_back(task);
+        }
         let state: &'a State = self.state;
         if let Some(spec) = state.spec_of(task) {
             capacity.tasks -= 1;
             self.task_count -= 1;
             capacity.task_specs_bytes -= spec.order_size_bytes();
-            capacity.release_resources(&task.service, spec);
+            if holds_resources {
+                capacity.release_resources(&task.service, spec);
+            }
         }
     }
 
@@ -325,14 +336,18 @@ impl<'a> FreeCapacity<'a> {
         self.nodes.remove(&node);
     }
 
-    /// The capacity that will be free once all stopping tasks have ended.
+    /// The capacity that will be free once all stopping tasks have ended, and the successors of
+    /// restarted tasks have taken over their files.
     pub(crate) fn after_stopping_tasks_exit(&self) -> FreeCapacity<'a> {
         let mut capacity = self.clone();
-        self.state
-            .tasks
-            .values()
-            .filter(|task| !task.should_run)
-            .for_each(|task| capacity.release_task(task));
+        let state = self.state;
+        let inherited: BTreeSet<TaskNumber> =
+            state.tasks.values().filter_map(|task| task.inherits_files_from).collect();
+        for task in state.tasks.values().filter(|task| !task.should_run) {
+            if !task.last_report.state.ended() || inherited.contains(&task.number) {
+                capacity.forget_task(task);
+            }
+        }
         // By that time, the tasks of removed services will have ended, too.
         capacity.nodes.values_mut().for_each(|node| node.has_tasks_of_unknown_spec = false);
         capacity
