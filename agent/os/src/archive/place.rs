@@ -262,6 +262,14 @@ impl Placing {
         let temporary =
             folder_of(path).join(format!("{}.{}", self.temporary_prefix, self.temporary_count));
         let result = match self.make(&temporary, &entry, content) {
+            // Replacing a file with its equal would only cost a write to the disk.
+            Ok(Made::File(_))
+                if can_wait
+                    && entry.xattrs.is_empty()
+                    && are_equal(&temporary, path, &mut self.buffer).unwrap_or(false) =>
+            {
+                Ok(())
+            }
             Ok(Made::File(file)) if existing.is_some() => {
                 self.batch.add(temporary, path.into(), Some(file))?;
                 return if can_wait { Ok(()) } else { self.batch.commit() };
@@ -269,7 +277,7 @@ impl Placing {
             Ok(Made::Nothing) => Ok(()),
             made => made.and_then(|_| replace(&temporary, path)),
         };
-        // Clean up after a failure. After a rename, there is nothing to remove.
+        // After a rename, there is nothing to remove.
         let _ = fs::remove_file(&temporary);
         result
     }
@@ -363,6 +371,29 @@ impl Placing {
         file.set_permissions(Permissions::from_mode(mode))?;
         let since_epoch = Duration::from_secs(entry.modified.try_into().unwrap_or(0));
         file.set_modified(UNIX_EPOCH.checked_add(since_epoch).unwrap_or(UNIX_EPOCH))
+    }
+}
+
+/// Whether two files have the same content, owner, mode, time and number of names.
+fn are_equal(one: &Path, other: &Path, buffer: &mut [u8]) -> io::Result<bool> {
+    let [one, other] =
+        [one, other].map(|path| open(path, OFlags::empty(), File::options().read(true)));
+    let (mut one, mut other) = (one?, other?);
+    let facts = |file: &File| {
+        let it = file.metadata()?;
+        io::Result::Ok((it.len(), it.uid(), it.gid(), it.mode(), it.modified()?, it.nlink()))
+    };
+    if facts(&one)? != facts(&other)? {
+        return Ok(false);
+    }
+
+    let (piece, other_piece) = buffer.split_at_mut(buffer.len() / 2);
+    loop {
+        let length = one.read(piece)?;
+        other.read_exact(&mut other_piece[..length])?;
+        if length == 0 || piece[..length] != other_piece[..length] {
+            return Ok(length == 0);
+        }
     }
 }
 
@@ -466,6 +497,39 @@ mod tests {
         };
         walk(&folder.join("."), false, false, &mut note).expect("the disk works");
         names[1..].join(" ").replace("./", "")
+    }
+
+    #[test]
+    fn only_a_file_that_equals_its_replacement_is_left_in_place() {
+        let folders = [(); 2].map(|()| tempfile::tempdir().expect("a temporary folder"));
+        let [source, target] = folders.each_ref().map(|folder| folder.path());
+        let content = vec![7; 3 * PIECE];
+        let names = ["equal", "content", "mode", "time", "linked"];
+        names.iter().try_for_each(|name| fs::write(source.join(name), &content)).unwrap();
+        let mut archive = Vec::new();
+        walk(&source.join("."), false, true, &mut |entry, data| write(&mut archive, entry, data))
+            .unwrap();
+        archive.extend(END);
+        let copy = || place(&archive[..], target, Shape::One, Owners::CurrentUser).unwrap();
+        copy();
+
+        // The open files keep their inodes from being used again.
+        let opened = names.map(|name| File::options().write(true).open(target.join(name)).unwrap());
+        let [_, edited, mode, time, _] = &opened;
+        let modified = edited.metadata().unwrap().modified().unwrap();
+        std::os::unix::fs::FileExt::write_all_at(edited, b"x", 3 * PIECE as u64 - 1).unwrap();
+        edited.set_modified(modified).unwrap();
+        mode.set_permissions(Permissions::from_mode(0o711)).unwrap();
+        time.set_modified(UNIX_EPOCH).unwrap();
+        fs::hard_link(target.join("linked"), target.join("other-name")).unwrap();
+        copy();
+
+        for (name, before) in names.into_iter().zip(opened) {
+            let inode = fs::metadata(target.join(name)).unwrap().ino();
+            assert_eq!(inode == before.metadata().unwrap().ino(), name == "equal", "{name}");
+            assert_eq!(fs::read(target.join(name)).unwrap(), content, "{name}");
+        }
+        assert_eq!(fs::read_dir(target).unwrap().count(), names.len() + 1);
     }
 
     /// The cases of the reference of `docker cp`. The target has `dir`, `file` and `link`.
