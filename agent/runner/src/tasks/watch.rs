@@ -180,9 +180,10 @@ impl WatchedTask {
             self.mark_for_restart_after_boot().await;
         }
 
-        self.stop_other_processes(&mut stop).await;
+        // The steps of a stop are boxed, so that they take no memory while the task runs.
+        Box::pin(self.stop_other_processes(&mut stop)).await;
         self.task.failure = stop.failure;
-        let event = self.finish(exit).await;
+        let event = Box::pin(self.finish(exit)).await;
         if let Some(output) = self.output.take() {
             output.ended(LAST_OUTPUT_TIMEOUT).await;
         }
@@ -235,12 +236,14 @@ impl WatchedTask {
                 Event::Exited => return,
                 // Draining is pointless once a stop is in progress, which the deadline shows.
                 Event::StopRequested(request) if request.drains && stop.deadline.is_none() => {
-                    pending_event = Some(self.drain(process, request).await)
+                    pending_event = Some(Box::pin(self.drain(process, request)).await)
                 }
                 Event::StopRequested(request) if self.task.image.is_some() => {
-                    self.stop_container(process, &request, stop).await
+                    Box::pin(self.stop_container(process, &request, stop)).await
                 }
-                Event::StopRequested(request) => self.stop_process_group(&request, stop).await,
+                Event::StopRequested(request) => {
+                    Box::pin(self.stop_process_group(&request, stop)).await
+                }
                 Event::TimedOut => self.kill_at_deadline(process, stop).await,
             }
         }

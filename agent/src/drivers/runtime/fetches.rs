@@ -158,7 +158,8 @@ impl Fetches {
             );
         };
 
-        let fetch = self.spawner.0.spawn(fetch);
+        // The handle outlives the fetch. Without the box, it would keep all of the future's memory.
+        let fetch = self.spawner.0.spawn(Box::pin(fetch));
         // A task has at most two fetches: its own and one in advance. A new one cancels the old
         // one.
         self.task_fetches().insert((number, version.is_some()), fetch);
