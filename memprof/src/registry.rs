@@ -1,4 +1,5 @@
-//! A registry on this machine with one image: a static busybox, and gzip layers of many files.
+//! A registry on this machine with one image: a static busybox, and gzip layers, each with a
+//! folder of many files.
 
 use serde_json::{Value, json};
 use std::{
@@ -39,10 +40,10 @@ fn write_image(folder: &Path) -> io::Result<()> {
     let mut unpacked = Vec::new();
     for layer in 0..LAYERS {
         let files = folder.join(layer.to_string());
-        fs::create_dir_all(&files)?;
+        fs::create_dir_all(files.join(layer.to_string()))?;
         fs::copy("/bin/busybox", files.join("busybox"))?;
         for file in 0..FILES_IN_A_LAYER {
-            let mut to = File::create(files.join(format!("{layer}-{file}")))?;
+            let mut to = File::create(files.join(format!("{layer}/{file}")))?;
             io::copy(&mut (&noise).take(FILE_BYTES), &mut to)?;
         }
         shell(folder, &format!("tar -cf layer -C {layer} . && gzip -1 -k layer"))?;

@@ -15,7 +15,8 @@ E2E = "ctl/tests/e2e/"
 
 # These programs take no names of scenes. Each is one story whose steps build on each other, or one measurement.
 INDIVISIBLE = {
-    *("bench/devices", "bench/ingress-speed", "bench/round-trips", "bench/server-memory", "bench/site-memory", "bench/speed"),
+    *("bench/devices", "bench/ingress-speed", "bench/round-trips", "bench/server-memory", "bench/server-work"),
+    *("bench/site-memory", "bench/speed"),
     *("compose/habits", "compose/ordinary-user", "compose/real-programs", "compose/screens", "compose/wordpress"),
     *("data/files", "data/total-loss", "data/years", "docker/docker-api", "docker/docker-user", "faults/random-user"),
     *("faults/random-data", "machines/node-image", "machines/own-servers", "machines/plain-image", "machines/round-trips"),

@@ -373,6 +373,7 @@ FULL = [
         expand=scenarios(without=["executor"]),
     ),
     Job("memprof:everyday", [*MEMPROF, "everyday"], ["build", "static"], WORLD, apart=True),
+    Job("memprof:many-services", [*MEMPROF, "many-services"], ["build", "static"], WORLD, apart=True),
     Job(
         "memprof:containers",
         [*MEMPROF, "containers"],
@@ -495,6 +496,7 @@ BY_NAME = [
     measurement("bench/round-trips", "tools:machines", "tools:docker", needs=[*DOCKER, "nftables", "openssh-client"]),
     Job("bench:memprof", shell("build_memprof"), patient=True),
     measurement("bench/site-memory", "bench:memprof", needs=[*DOCKER, "caddy"]),
+    measurement("bench/server-work", "tools:machines", needs=["openssh-client"]),
     measurement("bench/server-memory", "small:debian-image", needs=["openssh-client"]),
     Job("machines/plain-image", [f"{E2E}machines/plain-image", DIST["DISCO_DIST"]], ["packages:pack"], [*WORLD, *DOCKER]),
 ]

@@ -1,37 +1,90 @@
-//! Measures a single node during everyday work: while `disco up` pulls an image, while `disco up`
-//! starts twenty services, and while a hook of the cluster's script calls `fetch`.
+//! Measures a single node during everyday work: while a hook of the cluster's script calls `fetch`,
+//! while `disco up` pulls an image, and during the usual commands with 20 and with 200 services.
 
-use super::{Outcome, ScenarioError, at_rest, file_error};
+use super::{Outcome, REST, ScenarioError, at_rest, each_node, file_error};
 use crate::{cluster::Cluster, registry, watch};
 use std::{net::SocketAddr, path::Path};
 
+pub(super) const FETCH: &str = "script-that-fetches";
 pub(super) const PULL: &str = "node-that-pulls";
 pub(super) const UP: &str = "up-of-20-services";
-pub(super) const FETCH: &str = "script-that-fetches";
+pub(super) const PLAN: &str = "plan-of-20-services";
+pub(super) const RUN: &str = "run-among-20-services";
+pub(super) const RESTART: &str = "restart-of-20-services";
+pub(super) const BACKUP: &str = "backup-among-20-services";
+pub(super) const MOVE: &str = "move-among-20-services";
+pub(super) const MANY: &str = "commands-for-200-services";
+pub(super) const AFTER_MANY: &str = "after-200-services";
 
 const STACK_JS: &str = r#"
 import shop from "./compose.yaml";
 export function configure(cluster) { cluster.stack(shop); }
 "#;
 
+const UP_COMMAND: &[&str] = &["up", "-d", "--yes"];
+
 pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
+    let (cluster, registry) = start(bin_dir)?;
+
+    // The fetch comes first, because the node keeps its runner process once it has run a container.
+    cluster.apply(&fetching_script(registry))?;
+    at_rest(&cluster)?;
+    let mut outcomes = measure(&cluster, FETCH, &["hook", "run", "1"])?;
+
+    declare(&cluster, registry, 1)?;
+    at_rest(&cluster)?;
+    outcomes.extend(measure(&cluster, PULL, UP_COMMAND)?);
+    cluster.disco(&["down"])?;
+
+    // These commands follow each other without a rest, so each meets what the last one has left.
+    declare(&cluster, registry, 20)?;
+    at_rest(&cluster)?;
+    for (phase, arguments) in [
+        (UP, UP_COMMAND),
+        (RUN, &["run", "--rm", "-T", "s1", "/busybox", "true"]),
+        (PLAN, &["plan"]),
+        (RESTART, &["restart"]),
+        (BACKUP, &["volume", "backup", "shop-data"]),
+    ] {
+        outcomes.extend(measure(&cluster, phase, arguments)?);
+    }
+
+    let first = cluster.leader()?.id;
+    cluster.disco(&["scale", "2"])?;
+    let status = cluster.wait_for("two ready nodes", |status| status.has_ready(2))?;
+    let second = status.nodes.iter().find(|node| node.id != first).expect("there are two nodes");
+    at_rest(&cluster)?;
+    let arguments = ["volume", "move", "shop-data", &second.name, "--yes"];
+    outcomes.extend(measure(&cluster, MOVE, &arguments)?);
+    Ok(outcomes)
+}
+
+/// Runs the commands for 200 services, and then measures whether the memory has come back.
+pub(super) fn run_many(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
+    let (cluster, registry) = start(bin_dir)?;
+    declare(&cluster, registry, 1)?;
+    cluster.disco(UP_COMMAND)?;
+
+    declare(&cluster, registry, 200)?;
+    at_rest(&cluster)?;
+    let mut outcomes = Vec::new();
+    for arguments in [UP_COMMAND, &["plan"], &["restart"], &["down"]] {
+        outcomes.extend(measure(&cluster, MANY, arguments)?);
+    }
+    at_rest(&cluster)?;
+    outcomes
+        .extend(each_node(&cluster, &cluster.status()?, REST, |_| (AFTER_MANY, String::new()))?);
+    Ok(outcomes)
+}
+
+/// Starts a cluster of one node, and a registry.
+fn start(bin_dir: &Path) -> Result<(Cluster, SocketAddr), ScenarioError> {
     let cluster = Cluster::init_for_one(bin_dir)?;
     let folder = cluster.dir().with_file_name("registry");
     let registry = registry::start(&folder)
         .map_err(|error| file_error("make an image in", &folder, &error))?;
     cluster.disco(&["bootstrap", "--yes"])?;
-
-    // The fetch comes first, because the node keeps its runner process once it has run a container.
-    cluster.apply(&fetching_script(registry))?;
-    let mut outcomes = vec![measure(&cluster, FETCH, &["hook", "run", "1"])?];
-
-    cluster.write_script(STACK_JS)?;
-    for (phase, service_count) in [(PULL, 1), (UP, 20)] {
-        cluster.write_file("compose.yaml", &compose_file(registry, service_count))?;
-        outcomes.push(measure(&cluster, phase, &["up", "-d", "--yes"])?);
-        cluster.disco(&["down"])?;
-    }
-    Ok(outcomes)
+    Ok((cluster, registry))
 }
 
 /// Returns a script with one hook, which fetches a small JSON document and stores a part of it. The
@@ -53,25 +106,33 @@ export function configure(cluster) {{
     )
 }
 
-/// Returns a Compose file whose services all use the registry's image.
-fn compose_file(registry: SocketAddr, service_count: usize) -> String {
-    let service =
-        |number| format!("  s{number}: {{ image: '{registry}/app:1', stop_signal: SIGKILL }}\n");
-    let services: String = (0..service_count).map(service).collect();
-    format!("name: shop\nservices:\n{services}")
+/// Writes a stack whose services all use the registry's image. The first one has a volume, which
+/// starts with the thousand files of one layer.
+fn declare(cluster: &Cluster, registry: SocketAddr, count: usize) -> Result<(), ScenarioError> {
+    let service = |number| {
+        let volumes = if number == 0 { "'data:/0'" } else { "" };
+        format!(
+            "  s{number}: {{ image: '{registry}/app:1', stop_signal: SIGKILL, volumes: [{volumes}] }}\n"
+        )
+    };
+    let services: String = (0..count).map(service).collect();
+    cluster.write_script(STACK_JS)?;
+    let file = format!("name: shop\nvolumes: {{ data: {{}} }}\nservices:\n{services}");
+    Ok(cluster.write_file("compose.yaml", &file)?)
 }
 
-/// Waits until the node is idle, and then samples it while `disco` runs with these `arguments`.
+/// Samples each node while `disco` runs with these `arguments`.
 fn measure(
     cluster: &Cluster,
     phase: &'static str,
     arguments: &[&str],
-) -> Result<Outcome, ScenarioError> {
-    at_rest(cluster)?;
+) -> Result<Vec<Outcome>, ScenarioError> {
     let (result, nodes) = watch::during(&cluster.dir(), || cluster.disco(arguments));
     result?;
-    let Some((who, _, measured)) = nodes.into_iter().next() else {
-        return Err(ScenarioError::WrongState("the node was not measured".into()));
-    };
-    Ok(Outcome { phase, who, measured, note: String::new() })
+    if nodes.is_empty() {
+        return Err(ScenarioError::WrongState("no node was measured".into()));
+    }
+    let note = format!("disco {}", arguments[0]);
+    let outcome = |(who, _, measured)| Outcome { phase, who, measured, note: note.clone() };
+    Ok(nodes.into_iter().map(outcome).collect())
 }

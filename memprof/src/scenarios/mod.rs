@@ -249,9 +249,9 @@ fn while_scaling(
     Ok(seen)
 }
 
-/// The number of scenarios that run by default. The last three are left out, because not every
+/// The number of scenarios that run by default. The last four are left out, because not every
 /// machine can run them.
-pub const DEFAULT_COUNT: usize = ALL.len() - 3;
+pub const DEFAULT_COUNT: usize = ALL.len() - 4;
 
 /// All scenarios. The longest ones come first, which helps if several run at a time.
 pub const ALL: &[Scenario] = &[
@@ -271,10 +271,11 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "launches", run: launches::run },
     Scenario { name: "visitors", run: visitors::run },
     Scenario { name: "executor", run: executor::run },
-    // `DEFAULT_COUNT` excludes the last three. Containers need root and an image, and the last
+    // `DEFAULT_COUNT` excludes the last four. Containers need root and an image, and the last
     // scenario needs its own control groups.
     Scenario { name: "containers", run: tasks::run_containers },
     Scenario { name: "everyday", run: everyday::run },
+    Scenario { name: "many-services", run: everyday::run_many },
     Scenario { name: "capped", run: capped::run },
 ];
 
@@ -309,6 +310,13 @@ pub const PHASES: &[&str] = &[
     everyday::PULL,
     everyday::UP,
     everyday::FETCH,
+    everyday::PLAN,
+    everyday::RUN,
+    everyday::RESTART,
+    everyday::BACKUP,
+    everyday::MOVE,
+    everyday::MANY,
+    everyday::AFTER_MANY,
     joins::PHASE,
     requests::PHASE,
     capped::PHASE,
