@@ -8,11 +8,18 @@ use proto::{
     v1::{self, forward_reply::Reply, forward_request::Request as Wire},
     wire::refusal::wrong_reply,
 };
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 use tonic::{Request, Status};
 
-/// Changes that occur within this time are combined into one message.
-const GAP: Duration = Duration::from_millis(100);
+/// After a read, the stream pauses this many times as long as the read took, within these bounds.
+/// Changes during the pause are combined into one message. So a small cluster reports a change at
+/// once, and a large one does not spend its time on reading.
+const GAP_PER_READ: u32 = 20;
+const GAP_MIN: Duration = Duration::from_millis(10);
+const GAP_MAX: Duration = Duration::from_millis(100);
 /// The read is repeated after this time even if no change was signalled. There are two reasons.
 /// Some results, such as the current leader or a missing member, can change while the replicated
 /// state stays the same. And a node without a copy of the state gets no signals at all.
@@ -24,6 +31,8 @@ struct Watcher {
     request: v1::ReadRequest,
     changes: Receiver<()>,
     last: Option<v1::ReadReply>,
+    /// The pause before the next read.
+    gap: Duration,
     failed: bool,
 }
 
@@ -40,7 +49,8 @@ pub(super) fn stream(
     request: v1::ReadRequest,
     changes: Receiver<()>,
 ) -> impl Stream<Item = Result<v1::ReadReply, Status>> + Send {
-    let watcher = Watcher { api, caller, request, changes, last: None, failed: false };
+    let watcher =
+        Watcher { api, caller, request, changes, last: None, gap: GAP_MAX, failed: false };
     stream::unfold(watcher, |mut watcher| async move {
         if watcher.failed {
             return None;
@@ -61,6 +71,7 @@ impl Watcher {
                 self.wait().await;
             }
             let principal = self.api.authorizer.any_user_or_manager(&self.caller, WHAT)?;
+            let began = Instant::now();
             let reply = match self
                 .api
                 .route_to_leader(principal, Wire::Read(self.request.clone()))
@@ -69,6 +80,7 @@ impl Watcher {
                 Reply::Read(reply) => reply,
                 _ => return Err(wrong_reply()),
             };
+            self.gap = (began.elapsed() * GAP_PER_READ).clamp(GAP_MIN, GAP_MAX);
             let is_unchanged = self.last.as_ref().is_some_and(|last| last.result == reply.result);
             if !is_unchanged {
                 self.last = Some(reply.clone());
@@ -77,9 +89,9 @@ impl Watcher {
         }
     }
 
-    /// Waits for `GAP`, and then until the state changes or `CHECK_INTERVAL` has passed.
+    /// Waits for `gap`, and then until the state changes or `CHECK_INTERVAL` has passed.
     async fn wait(&self) {
-        async_io::Timer::after(GAP).await;
+        async_io::Timer::after(self.gap).await;
         let changed = async {
             let _ = self.changes.recv().await;
         };
