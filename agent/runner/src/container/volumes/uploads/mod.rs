@@ -336,10 +336,11 @@ impl UploadDelivery<'_> {
         for (name, entry) in self.new.entries() {
             if changed.contains(name) || self.needs_new_permissions(name, entry)? {
                 let path = path_of(name);
-                self.copy_entry(path, owner_change, &mut batch)?;
-                if let Some(parent) = join(self.to, path).parent() {
-                    modified_folders.insert(parent.to_owned());
+                let parent = join(self.to, path).parent().map(Path::to_owned);
+                if parent.is_none_or(|parent| modified_folders.insert(parent)) {
+                    self.ensure_parents(path, owner_change)?;
                 }
+                self.copy_entry(path, owner_change, &mut batch)?;
             }
         }
         batch.commit()?;
@@ -395,6 +396,13 @@ impl UploadDelivery<'_> {
         }
     }
 
+    /// Creates the folders above the entry `name`, which the service may have deleted.
+    fn ensure_parents(&self, name: &Path, owners: Option<OwnerChange>) -> io::Result<()> {
+        let parents: Vec<&Path> = name.ancestors().skip(1).collect();
+        let mut outermost_first = parents.into_iter().rev();
+        outermost_first.try_for_each(|it| self.ensure_folder(it, ExistingFolder::Keep, owners))
+    }
+
     /// Copies the entry `name` of the upload into the volume, replacing what is there. For a
     /// folder, only the folder itself is created. If `owners` is `(a, b)`, an entry that was
     /// uploaded with the owner `a` gets the owner `b`. A file or link waits in `batch`.
@@ -405,11 +413,6 @@ impl UploadDelivery<'_> {
         batch: &mut Batch,
     ) -> io::Result<()> {
         let metadata = fs::symlink_metadata(join(self.from, name))?;
-        // The service may have deleted the folders above the entry.
-        let parents: Vec<&Path> = name.ancestors().skip(1).collect();
-        for parent in parents.into_iter().rev() {
-            self.ensure_folder(parent, ExistingFolder::Keep, owners)?;
-        }
         if !metadata.is_dir() {
             return self.replace_file(name, &metadata, owners, batch);
         }
