@@ -262,11 +262,11 @@ impl Placing {
         let temporary =
             folder_of(path).join(format!("{}.{}", self.temporary_prefix, self.temporary_count));
         let result = match self.make(&temporary, &entry, content) {
-            // Replacing a file with its equal would only cost a write to the disk.
+            // An arbitrary archive may name a file twice, and the first entry may still wait.
             Ok(Made::File(_))
                 if can_wait
-                    && entry.xattrs.is_empty()
-                    && are_equal(&temporary, path, &mut self.buffer).unwrap_or(false) =>
+                    && self.shape != Shape::Arbitrary
+                    && is_needless(&temporary, path, &mut self.buffer).unwrap_or(false) =>
             {
                 Ok(())
             }
@@ -374,16 +374,18 @@ impl Placing {
     }
 }
 
-/// Whether two files have the same content, owner, mode, time and number of names.
-fn are_equal(one: &Path, other: &Path, buffer: &mut [u8]) -> io::Result<bool> {
+/// Whether replacing `existing` would only cost a write to the disk. It then has the content, owner,
+/// mode and time of its `replacement`, no second name, and neither has extended attributes.
+fn is_needless(replacement: &Path, existing: &Path, buffer: &mut [u8]) -> io::Result<bool> {
     let [one, other] =
-        [one, other].map(|path| open(path, OFlags::empty(), File::options().read(true)));
+        [replacement, existing].map(|path| open(path, OFlags::empty(), File::options().read(true)));
     let (mut one, mut other) = (one?, other?);
     let facts = |file: &File| {
         let it = file.metadata()?;
         io::Result::Ok((it.len(), it.uid(), it.gid(), it.mode(), it.modified()?, it.nlink()))
     };
-    if facts(&one)? != facts(&other)? {
+    let has_attributes = |file: &File| rustix::fs::flistxattr_query(file) != Ok(0);
+    if facts(&one)? != facts(&other)? || has_attributes(&one) || has_attributes(&other) {
         return Ok(false);
     }
 
@@ -530,6 +532,21 @@ mod tests {
             assert_eq!(fs::read(target.join(name)).unwrap(), content, "{name}");
         }
         assert_eq!(fs::read_dir(target).unwrap().count(), names.len() + 1);
+    }
+
+    #[test]
+    fn the_last_entry_for_a_file_wins_even_if_it_equals_the_file_on_the_disk() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("file");
+        let mut archive = Vec::new();
+        for text in ["first", "last"] {
+            fs::write(&file, text).unwrap();
+            File::open(&file).unwrap().set_modified(UNIX_EPOCH).unwrap();
+            walk(&file, false, true, &mut |entry, data| write(&mut archive, entry, data)).unwrap();
+        }
+        archive.extend(END);
+        place(&archive[..], folder.path(), Shape::Arbitrary, Owners::CurrentUser).unwrap();
+        assert_eq!(fs::read_to_string(&file).unwrap(), "last");
     }
 
     /// The cases of the reference of `docker cp`. The target has `dir`, `file` and `link`.

@@ -16,7 +16,7 @@ use tonic::{Request, Status};
 
 /// After a read, the stream pauses this many times as long as the read took, within these bounds.
 /// Changes during the pause are combined into one message. So a small cluster reports a change at
-/// once, and a large one does not spend its time on reading.
+/// once, and a large one sends fewer of its long messages.
 const GAP_PER_READ: u32 = 20;
 const GAP_MIN: Duration = Duration::from_millis(10);
 const GAP_MAX: Duration = Duration::from_millis(100);

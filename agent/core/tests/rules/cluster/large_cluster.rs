@@ -54,10 +54,12 @@ fn a_restart_of_200_services_on_one_node_waits_for_room_and_is_not_blocked() {
         cluster.apply(Command::ServiceRestart(name.clone()));
     }
     // Each old task counts until its successor has started, and the node is slow to start them.
-    while !cluster.state.tasks.values().any(|task| task.inherits_files_from.is_some()) {
+    let has_successors = (0..10).any(|_| {
         cluster.run_orders();
         cluster.plan();
-    }
+        cluster.state.tasks.values().any(|task| task.inherits_files_from.is_some())
+    });
+    assert!(has_successors);
     cluster.plan();
     let (waiting, reasons) = cluster.unplaced().pop_first().expect("the node is full");
     assert_eq!(reasons, ["each node has 256 tasks already"]);

@@ -337,7 +337,8 @@ impl UploadDelivery<'_> {
             if changed.contains(name) || self.needs_new_permissions(name, entry)? {
                 let path = path_of(name);
                 let parent = join(self.to, path).parent().map(Path::to_owned);
-                if parent.is_none_or(|parent| modified_folders.insert(parent)) {
+                let is_first_in_folder = parent.is_none_or(|it| modified_folders.insert(it));
+                if is_first_in_folder {
                     self.ensure_parents(path, owner_change)?;
                 }
                 self.copy_entry(path, owner_change, &mut batch)?;

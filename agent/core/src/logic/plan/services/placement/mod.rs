@@ -37,7 +37,7 @@ pub struct FreeCapacity<'a> {
     volume_nodes: BTreeMap<&'a str, NodeId>,
     /// The node of each folder that the replicas of this plan write to.
     folder_nodes: BTreeMap<&'a str, NodeId>,
-    /// The tasks that `forget_task` has taken out.
+    /// The tasks that `leave_out_task` has taken out.
     freed: BTreeSet<TaskNumber>,
     /// For a service whose network others share: the node with their volumes.
     sidecar_volume_nodes: BTreeMap<&'a str, NodeId>,
@@ -281,13 +281,13 @@ impl<'a> FreeCapacity<'a> {
     /// afterwards.
     pub(crate) fn release_task(&mut self, task: &'a TaskRecord) {
         if !task.last_report.state.ended() {
-            self.forget_task(task);
+            self.leave_out_task(task);
         }
     }
 
     /// Takes a task out as if its record were deleted. Even a task that has ended counts toward the
     /// limits on the number and size of tasks.
-    fn forget_task(&mut self, task: &'a TaskRecord) {
+    fn leave_out_task(&mut self, task: &'a TaskRecord) {
         let Some(capacity) = self.nodes.get_mut(&task.node) else { return };
         if !self.freed.insert(task.number) {
             return;
@@ -345,7 +345,7 @@ impl<'a> FreeCapacity<'a> {
             state.tasks.values().filter_map(|task| task.inherits_files_from).collect();
         for task in state.tasks.values().filter(|task| !task.should_run) {
             if !task.last_report.state.ended() || inherited.contains(&task.number) {
-                capacity.forget_task(task);
+                capacity.leave_out_task(task);
             }
         }
         // By that time, the tasks of removed services will have ended, too.
