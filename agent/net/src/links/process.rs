@@ -141,8 +141,7 @@ async fn accept(shared: Rc<LinksState>, program: Rc<str>, listener: Async<UnixLi
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let serving = serve(shared.clone(), program.clone(), stream);
-                shared.executor.spawn(async move { drop(serving.await) }).detach();
+                shared.executor.spawn(serve(shared.clone(), program.clone(), stream)).detach();
             }
             Err(_) => drop(async_io::Timer::after(RETRY_DELAY_MAX).await),
         }

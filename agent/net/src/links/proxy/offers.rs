@@ -69,7 +69,7 @@ async fn keep_offering(shared: Rc<LinksState>, node: NodeId, address: String) {
                         _ => exit::serve_requests(&state, carrier, first_message).await,
                     }
                 };
-                shared.executor.spawn(async move { drop(serve.await) }).detach();
+                shared.executor.spawn(serve).detach();
             }
 
             // Usually the offer has merely expired unused, so renew it at once.

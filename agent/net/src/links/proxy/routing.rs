@@ -398,7 +398,7 @@ async fn request_lane(
 }
 
 /// Accepts another node's request to turn `carrier` into a lane, a tunnel for packets, and moves
-/// its packets until it closes. `message` holds the lane's number.
+/// its packets in the background until it closes. `message` holds the lane's number.
 ///
 /// # Errors
 /// This node does not exchange packets with the calling node.
@@ -421,7 +421,10 @@ pub(in crate::links) async fn serve(
     // Agree with an empty packet.
     carrier.send(&[0; LENGTH_BYTES], &mut buffer(shared))?;
     carrier.flush().await?;
-    run_lane(shared, Lane::new(Rc::new(carrier), number)).await;
+
+    // A lane lasts for days, so it gets a task of its own, which holds less memory than the caller.
+    let (state, lane) = (shared.clone(), Lane::new(Rc::new(carrier), number));
+    shared.executor.spawn(async move { run_lane(&state, lane).await }).detach();
     Ok(())
 }
 

@@ -50,7 +50,7 @@ pub(in crate::links) async fn serve(
             .clone();
         let connecting = connect(shared.clone(), request, reply_socket, connect_limit);
         // A broken connection is normal when a visitor disconnects or a task stops.
-        shared.executor.spawn(async move { drop(connecting.await) }).detach();
+        shared.executor.spawn(connecting).detach();
     }
 }
 
