@@ -7,24 +7,25 @@ cluster is its size times the number of windows that use it, and each step joins
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
-from itertools import count
+from itertools import accumulate, count
 
 # The functions that ran in one process within a few seconds.
 Window = set[str]
+# The windows of one kind of process in one scenario, and that scenario's weight.
+Recording = tuple[list[Window], int]
 
-# At most this many windows represent one kind of process in one scenario. The typical windows are evenly spaced by size. The largest
-# windows are added because the memory budgets limit the peaks.
-TYPICAL_WINDOWS = 12
-LARGEST_WINDOWS = 4
+# This many windows, times the scenario's weight, represent one kind of process in one scenario.
+WINDOWS = 6
 # Where two clusters meet, about this much of each shares a block of 32 KiB (agent/os/src/syscall/linux/memory.rs).
 EDGE_BYTES = 16 * 1024
 # The constants of this much code fill about one block.
 LARGE_BYTES = 512 * 1024
-# A large window counts once more for each of these steps in its size.
-WEIGHT_STEP_BYTES = 500_000
+# A window counts once more for each of these steps in its size, because the memory budgets limit the peaks.
+WEIGHT_STEP_BYTES = 250_000
 
 
 @dataclass(frozen=True)
@@ -39,20 +40,20 @@ class Cluster:
         return self.size * self.windows.bit_count()
 
 
-def representatives(windows: list[Window], sizes: dict[str, int]) -> list[Window]:
-    """Chooses a limited number of windows, so that a long scenario does not outweigh a short one.
+def representatives(windows: list[Window], sizes: dict[str, int], weight: int) -> list[Window]:
+    """Chooses a fixed number of windows, so that a long scenario does not outweigh a short one.
 
-    The last one is the union of all windows, which keeps a rare function near the other functions of its process.
+    They are evenly spaced by bytes of code, so that a long rest does not outweigh a short peak. The last one is the union of all windows,
+    which keeps a rare function near the other functions of its process.
     """
 
     def size_of(window: Window) -> int:
         return sum(sizes[key] for key in window)
 
     by_size = sorted(windows, key=size_of)
-    number = min(TYPICAL_WINDOWS, len(by_size))
-    typical = [by_size[(2 * index + 1) * len(by_size) // (2 * number)] for index in range(number)]
-    largest = [window for window in by_size[-LARGEST_WINDOWS:] for _ in range(1 + size_of(window) // WEIGHT_STEP_BYTES)]
-    return [*typical, *largest, set().union(*windows)]
+    totals, number = list(accumulate(map(size_of, by_size))), WINDOWS * weight
+    chosen = [by_size[bisect_left(totals, (index + 0.5) * totals[-1] / number)] for index in range(number)]
+    return [*(window for window in chosen for _ in range(1 + size_of(window) // WEIGHT_STEP_BYTES)), set().union(*windows)]
 
 
 class Layout:
@@ -128,6 +129,6 @@ class Layout:
         return [key for cluster in clusters.values() for key in cluster.functions]
 
 
-def arrange(recordings: Iterable[list[Window]], sizes: dict[str, int]) -> list[str]:
-    """Orders all functions that have run. A recording has the windows of one kind of process in one scenario."""
-    return Layout([window for windows in recordings for window in representatives(windows, sizes)], sizes).order()
+def arrange(recordings: Iterable[Recording], sizes: dict[str, int]) -> list[str]:
+    """Orders all functions that have run."""
+    return Layout([window for windows, weight in recordings for window in representatives(windows, sizes, weight)], sizes).order()
