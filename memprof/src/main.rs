@@ -26,7 +26,7 @@ memprof: measures how much memory Disco takes
   memprof --bin-dir DIR [--scenario NAME]... [--json] [--record FILE]
       Runs scenarios with DIR/disco and DIR/discod, and compares the memory with the budgets.
       Default: idle, executor, load, leader-changes, tasks, nine, launches, provider, snapshot, script, hooks, deploys, joins,
-      requests, copies, visitors. Also available: everyday and many-services (need root and a static busybox),
+      requests, copies, visitors. Also available: everyday, commands and many-services (need root and a static busybox),
       containers (needs root, and DISCO_IMAGE=FILE with an image's archive;
       `scripts/tools images` makes some), capped (needs control groups v2).
       --json prints the measurements as JSON to standard output.

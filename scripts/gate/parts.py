@@ -373,6 +373,7 @@ FULL = [
         expand=scenarios(without=["executor"]),
     ),
     Job("memprof:everyday", [*MEMPROF, "everyday"], ["build", "static"], WORLD, apart=True),
+    Job("memprof:commands", [*MEMPROF, "commands"], ["build", "static"], WORLD, apart=True),
     Job("memprof:many-services", [*MEMPROF, "many-services"], ["build", "static"], WORLD, apart=True),
     Job(
         "memprof:containers",

@@ -31,23 +31,35 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     at_rest(&cluster)?;
     let mut outcomes = measure(&cluster, FETCH, &["hook", "run", "1"])?;
 
-    declare(&cluster, registry, 1)?;
+    declare(&cluster, registry, 1, "")?;
     at_rest(&cluster)?;
     outcomes.extend(measure(&cluster, PULL, UP_COMMAND)?);
     cluster.disco(&["down"])?;
 
-    // These commands follow each other without a rest, so each meets what the last one has left.
-    declare(&cluster, registry, 20)?;
+    declare(&cluster, registry, 20, "")?;
     at_rest(&cluster)?;
+    outcomes.extend(measure(&cluster, UP, UP_COMMAND)?);
+    Ok(outcomes)
+}
+
+/// Runs commands among 20 services without a rest, so that each meets what the last one has left.
+pub(super) fn run_commands(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
+    let (cluster, registry) = start(bin_dir)?;
+    declare(&cluster, registry, 20, "")?;
+    cluster.disco(UP_COMMAND)?;
+    let mut outcomes = Vec::new();
     for (phase, arguments) in [
-        (UP, UP_COMMAND),
-        (RUN, &["run", "--rm", "-T", "s1", "/busybox", "true"]),
+        (RUN, &["run", "--rm", "-T", "s1", "/busybox", "true"][..]),
         (PLAN, &["plan"]),
         (RESTART, &["restart"]),
-        (BACKUP, &["volume", "backup", "shop-data"]),
     ] {
         outcomes.extend(measure(&cluster, phase, arguments)?);
     }
+
+    // The volume starts with the thousand files of one layer.
+    declare(&cluster, registry, 20, "'data:/0'")?;
+    cluster.disco(UP_COMMAND)?;
+    outcomes.extend(measure(&cluster, BACKUP, &["volume", "backup", "shop-data"])?);
 
     let first = cluster.leader()?.id;
     cluster.disco(&["scale", "2"])?;
@@ -62,10 +74,10 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
 /// Runs the commands for 200 services, and then measures whether the memory has come back.
 pub(super) fn run_many(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let (cluster, registry) = start(bin_dir)?;
-    declare(&cluster, registry, 1)?;
+    declare(&cluster, registry, 1, "")?;
     cluster.disco(UP_COMMAND)?;
 
-    declare(&cluster, registry, 200)?;
+    declare(&cluster, registry, 200, "")?;
     at_rest(&cluster)?;
     let mut outcomes = Vec::new();
     for arguments in [UP_COMMAND, &["plan"], &["restart"], &["down"]] {
@@ -106,11 +118,15 @@ export function configure(cluster) {{
     )
 }
 
-/// Writes a stack whose services all use the registry's image. The first one has a volume, which
-/// starts with the thousand files of one layer.
-fn declare(cluster: &Cluster, registry: SocketAddr, count: usize) -> Result<(), ScenarioError> {
+/// Writes a stack of `count` services that all use the registry's image. The first one has `mount`.
+fn declare(
+    cluster: &Cluster,
+    registry: SocketAddr,
+    count: usize,
+    mount: &str,
+) -> Result<(), ScenarioError> {
     let service = |number| {
-        let volumes = if number == 0 { "'data:/0'" } else { "" };
+        let volumes = if number == 0 { mount } else { "" };
         format!(
             "  s{number}: {{ image: '{registry}/app:1', stop_signal: SIGKILL, volumes: [{volumes}] }}\n"
         )

@@ -249,9 +249,9 @@ fn while_scaling(
     Ok(seen)
 }
 
-/// The number of scenarios that run by default. The last four are left out, because not every
+/// The number of scenarios that run by default. The last five are left out, because not every
 /// machine can run them.
-pub const DEFAULT_COUNT: usize = ALL.len() - 4;
+pub const DEFAULT_COUNT: usize = ALL.len() - 5;
 
 /// All scenarios. The longest ones come first, which helps if several run at a time.
 pub const ALL: &[Scenario] = &[
@@ -271,10 +271,11 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "launches", run: launches::run },
     Scenario { name: "visitors", run: visitors::run },
     Scenario { name: "executor", run: executor::run },
-    // `DEFAULT_COUNT` excludes the last four. Containers need root and an image, and the last
+    // `DEFAULT_COUNT` excludes the last five. Containers need root and an image, and the last
     // scenario needs its own control groups.
     Scenario { name: "containers", run: tasks::run_containers },
     Scenario { name: "everyday", run: everyday::run },
+    Scenario { name: "commands", run: everyday::run_commands },
     Scenario { name: "many-services", run: everyday::run_many },
     Scenario { name: "capped", run: capped::run },
 ];
