@@ -43,8 +43,8 @@ class Cluster:
 def representatives(windows: list[Window], sizes: dict[str, int], weight: int) -> list[Window]:
     """Chooses a fixed number of windows, so that a long scenario does not outweigh a short one.
 
-    They are evenly spaced by bytes of code, so that a long rest does not outweigh a short peak. The last one is the union of all windows,
-    which keeps a rare function near the other functions of its process.
+    They are evenly spaced by bytes of code, up to the largest, so that a long rest does not outweigh a short peak. The last one is the
+    union of all windows, which keeps a rare function near the other functions of its process.
     """
 
     def size_of(window: Window) -> int:
@@ -52,7 +52,7 @@ def representatives(windows: list[Window], sizes: dict[str, int], weight: int) -
 
     by_size = sorted(windows, key=size_of)
     totals, number = list(accumulate(map(size_of, by_size))), WINDOWS * weight
-    chosen = [by_size[bisect_left(totals, (index + 0.5) * totals[-1] / number)] for index in range(number)]
+    chosen = [by_size[bisect_left(totals, (index + 1) * totals[-1] // number)] for index in range(number)]
     return [*(window for window in chosen for _ in range(1 + size_of(window) // WEIGHT_STEP_BYTES)), set().union(*windows)]
 
 
