@@ -7,6 +7,7 @@ use crate::{
     commands::session::ClusterSession,
     terminal::{
         message::{Exit, Failure, FailureContext as _},
+        names,
         progress::Progress,
         table::Table,
         text::plain,
@@ -209,7 +210,10 @@ async fn change(
     }
     session.changed(
         &reply,
-        format!("the links of {service} are changed, until the next `disco apply`"),
+        format!(
+            "the links of {} are changed, until the next `disco apply`",
+            names::shown(&service)
+        ),
     )
 }
 

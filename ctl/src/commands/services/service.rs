@@ -131,7 +131,7 @@ async fn restart(mut session: ClusterSession, name: String, wait: bool) -> Resul
         op,
         wait,
         &format!("cannot restart service `{name}`"),
-        &format!("service {name} is restarted"),
+        &format!("service {} is restarted", names::shown(&name)),
     )
     .await
 }
@@ -194,7 +194,10 @@ async fn accept(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
         .context(&error_summary)?;
     session.changed(
         &reply,
-        format!("service {name} no longer has to listen on the ports of its earlier tasks"),
+        format!(
+            "service {} no longer has to listen on the ports of its earlier tasks",
+            names::shown(&name)
+        ),
     )
 }
 
@@ -207,7 +210,7 @@ async fn rollback(mut session: ClusterSession, name: String, wait: bool) -> Resu
         op,
         wait,
         &format!("cannot roll back service `{name}`"),
-        &format!("service {name} has its previous version again"),
+        &format!("service {} has its previous version again", names::shown(&name)),
     )
     .await
 }
@@ -284,7 +287,10 @@ async fn remove(mut session: ClusterSession, name: String, yes: bool) -> Result<
     }
     let op = write_request::Op::ServiceRemove(v1::ServiceName { name: name.clone() });
     let reply = session.client.write(op).await.context(&error_summary)?;
-    session.changed(&reply, format!("service {name} is removed; its tasks are stopping"))
+    session.changed(
+        &reply,
+        format!("service {} is removed; its tasks are stopping", names::shown(&name)),
+    )
 }
 
 /// Improves a node's "no such task" error if the service does not exist. It names a Compose file
