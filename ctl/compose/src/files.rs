@@ -69,9 +69,14 @@ impl Files<'_> {
     /// only invalid UTF-8 on other lines causes a warning.
     fn text(&self, path: &Path) -> io::Result<String> {
         let bytes = self.bytes(path)?;
+        let utf16 = |rest: &[u8], decode_unit: fn([u8; 2]) -> u16| {
+            String::from_utf16_lossy(
+                &rest.as_chunks().0.iter().copied().map(decode_unit).collect::<Vec<_>>(),
+            )
+        };
         Ok(match &bytes[..] {
-            [0xff, 0xfe, rest @ ..] => String::from_utf16le_lossy(rest),
-            [0xfe, 0xff, rest @ ..] => String::from_utf16be_lossy(rest),
+            [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+            [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
             [0xef, 0xbb, 0xbf, rest @ ..] | rest => {
                 let is_damaged = |line: &[u8]| {
                     !line.trim_ascii_start().starts_with(b"#") && str::from_utf8(line).is_err()
