@@ -374,7 +374,6 @@ FULL = [
     ),
     Job("memprof:everyday", [*MEMPROF, "everyday"], ["build", "static"], WORLD, apart=True),
     Job("memprof:commands", [*MEMPROF, "commands"], ["build", "static"], WORLD, apart=True),
-    Job("memprof:many-services", [*MEMPROF, "many-services"], ["build", "static"], WORLD, apart=True),
     Job(
         "memprof:containers",
         [*MEMPROF, "containers"],
@@ -491,6 +490,7 @@ def measurement(name: str, *after: str, needs: Sequence[str]) -> Job:
 
 # These are in no tier. scripts/bench, scripts/measuring/compare and ctl/tests/packages start most of them too.
 BY_NAME = [
+    Job("many-services", [*MEMPROF, "many-services"], ["build", "static"], WORLD, apart=True),
     measurement("bench/speed", needs=[*DOCKER, "iperf3", "sockperf"]),
     measurement("bench/ingress-speed", "tools:network", needs=["caddy", "haproxy", "nghttp2-client", "nginx-light"]),
     measurement("bench/devices", needs=["e2fsprogs", "nftables"]),
