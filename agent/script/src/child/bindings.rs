@@ -385,6 +385,7 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
         ("check_deploy", check_deploy),
         ("check_schedule", check_schedule),
         ("parse_json", super::json::parse),
+        ("is_plain_json", super::json::is_plain_json),
         ("display", display),
         ("duration_ms", duration),
     ];

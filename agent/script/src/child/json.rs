@@ -1,16 +1,75 @@
-//! `JSON.parse` without a reviver: builds the JavaScript values while it reads the text.
-//!
-//! Boa's own function first builds a tree to validate the text, and then parses, compiles and runs
-//! the text as a script. That takes several times the memory of the result.
+//! Native work on JSON, for which Boa's own functions or the prelude would take too much memory
+//! and time.
 
+use super::secrets;
 use boa_engine::{
     Context, JsArgs, JsError, JsNativeError, JsObject, JsResult, JsString, JsValue,
-    builtins::object::OrdinaryObject, object::builtins::JsArray,
+    builtins::object::OrdinaryObject, js_string, object::builtins::JsArray, property::PropertyKey,
 };
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use std::fmt;
 
-/// `parse_json(text)`: returns the value, or throws a `SyntaxError`.
+/// `is_plain_json(value)`: returns whether the value has only what `JSON.parse` could have made,
+/// and nothing that the prelude converts or refuses in a declaration. That is true of most specs,
+/// and the prelude then need not walk through them.
+pub(super) fn is_plain_json(
+    _: &JsValue,
+    args: &[JsValue],
+    context: &mut Context,
+) -> JsResult<JsValue> {
+    Ok(is_plain(args.get_or_undefined(0), PLAIN_DEPTH_MAX, context)?.into())
+}
+
+/// A value that is nested more deeply may contain itself, and is left to the prelude.
+const PLAIN_DEPTH_MAX: u32 = 8;
+
+fn is_plain(value: &JsValue, depth_left: u32, context: &mut Context) -> JsResult<bool> {
+    if let Some(text) = value.as_string() {
+        let text = text.to_std_string_lossy();
+        return Ok(!text.contains("[object ") && !secrets::contains_placeholder(&text));
+    }
+    let Some(object) = value.as_object() else {
+        let is_finite = value.as_number().is_some_and(f64::is_finite);
+        return Ok(is_finite || value.is_boolean() || value.is_null());
+    };
+    let Some(depth_left) = depth_left.checked_sub(1) else { return Ok(false) };
+
+    let builtins = context.intrinsics().constructors();
+    let prototype = object.prototype();
+    let keys = if object.is_array() && prototype == Some(builtins.array().prototype()) {
+        let length = JsArray::from_object(object.clone())?.length(context)?;
+        let keys = object.own_property_keys(context)?;
+        // Besides `length`, a list must have all its items and nothing else.
+        if keys.len() as u64 != length + 1 || !keys.iter().rev().skip(1).all(is_index) {
+            return Ok(false);
+        }
+        keys
+    } else if object.is_ordinary() && prototype == Some(builtins.object().prototype()) {
+        // `{ secret, generate }` declares a generated secret.
+        if object.has_own_property(js_string!("generate"), context)? {
+            return Ok(false);
+        }
+        object.own_property_keys(context)?
+    } else {
+        return Ok(false);
+    };
+    for key in keys {
+        if !is_plain(&object.get(key, context)?, depth_left, context)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn is_index(key: &PropertyKey) -> bool {
+    matches!(key, PropertyKey::Index(_))
+}
+
+/// `parse_json(text)`: returns the value, or throws a `SyntaxError`. It is `JSON.parse` without a
+/// reviver, and builds the values while it reads the text.
+///
+/// Boa's own function first builds a tree to validate the text, and then parses, compiles and runs
+/// the text as a script. That takes several times the memory of the result.
 pub(super) fn parse(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let text =
         args.get_or_undefined(0).to_string(context)?.to_std_string().map_err(syntax_error)?;

@@ -74,6 +74,7 @@
   /** Converts a spec to JSON. Throws for values that JSON.stringify would silently drop or replace, but skips undefined options. */
   function spec_text(spec) {
     if (spec === null || typeof spec !== "object" || Array.isArray(spec)) throw new TypeError(`a service's spec must be an object like { command: ["…"] }, not ${show(spec)}`);
+    if (native.is_plain_json(spec)) return JSON.stringify(spec);
     for (const [path, map_of] of Object.entries(maps)) {
       const missing = Object.entries(map_of(spec) ?? {}).find(([, value]) => value === undefined);
       if (missing !== undefined) throw new TypeError(`\`${path}.${missing[0]}\` of a service is undefined: give it a value, or leave it out`);
