@@ -8,12 +8,19 @@
 //! `.wh..wh..opq` hides all that they have in its folder. For overlayfs, the first becomes a
 //! character device 0:0, and the second an extended attribute that marks the folder as opaque.
 
-use disco_model::base::limits::{LAYER_DEPTH_MAX, LAYER_ENTRIES_MAX};
-use disco_os::archive::{
-    CAPABILITIES, DEFAULT_ACL,
-    place::{copy, ignore_unmapped_id},
-    restore_attribute,
-    tar::{Entry, Kind, Tar},
+use crate::layers::CONTENT_DIGEST;
+use disco_model::{
+    base::limits::{LAYER_DEPTH_MAX, LAYER_ENTRIES_MAX},
+    services::container::CONTENT,
+};
+use disco_os::{
+    archive::{
+        CAPABILITIES, DEFAULT_ACL,
+        place::{copy, ignore_unmapped_id},
+        restore_attribute,
+        tar::{Entry, Kind, Tar},
+    },
+    digest::HashingReader,
 };
 use rustix::{
     fs::{
@@ -38,6 +45,10 @@ use std::{
 pub(super) const INSIDE: ResolveFlags = ResolveFlags::IN_ROOT.union(ResolveFlags::NO_MAGICLINKS);
 const OPEN_FOLDER_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 const PIECE: usize = 64 * 1024;
+/// The files of an upload get a [`CONTENT_DIGEST`] once they add up to this much, each counted with
+/// at least `FILE_BYTES_MIN`. Less than that is read again within some milliseconds.
+const DIGESTS_FROM_BYTES: u64 = 4 << 20;
+const FILE_BYTES_MIN: u64 = 16 << 10;
 
 /// A callback that asks the parent process to finish a folder. This process cannot do that work
 /// itself, because it lacks the privileges or cannot see the lower layers.
@@ -70,6 +81,8 @@ pub(super) struct TarExtractor<'a> {
     cached_folder: Option<(Vec<u8>, OwnedFd)>,
     /// Each folder by its path. `None`: the archive's entry for the folder has not been seen yet.
     folders: BTreeMap<Vec<u8>, Option<FinalAttributes>>,
+    /// How much of an upload was unpacked so far; see `DIGESTS_FROM_BYTES`.
+    upload_bytes: u64,
 }
 
 /// What a folder gets only when all files are unpacked.
@@ -92,6 +105,7 @@ impl<'a> TarExtractor<'a> {
             ask_parent_process: report,
             cached_folder: None,
             folders: BTreeMap::from([(Vec::new(), None)]),
+            upload_bytes: 0,
         }
     }
 
@@ -286,7 +300,7 @@ impl<'a> TarExtractor<'a> {
     /// Creates the regular file `name` in `parent`, with the attributes of its archive `entry`. Its
     /// data comes from `content`, through `buffer`.
     fn create_file(
-        &self,
+        &mut self,
         parent: &OwnedFd,
         name: &[u8],
         entry: &Entry,
@@ -296,9 +310,27 @@ impl<'a> TarExtractor<'a> {
         let flags =
             OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mut file = File::from(fs::openat(parent, name, flags, Mode::RUSR | Mode::WUSR)?);
-        copy(content, &mut file, entry.size, buffer)?;
+        if self.needs_digest(entry) {
+            let mut content = HashingReader::new(content);
+            copy(&mut content, &mut file, entry.size, buffer)?;
+            // Without the attribute, the file is read again.
+            let _ =
+                fs::fsetxattr(&file, CONTENT_DIGEST, content.finish().bytes(), XattrFlags::empty());
+        } else {
+            copy(content, &mut file, entry.size, buffer)?;
+        }
         self.set_file_metadata(&file, entry, entry.mode)?;
         Ok(fs::futimens(&file, &times(entry.modified))?)
+    }
+
+    /// Counts the file `entry`, and returns whether it gets a [`CONTENT_DIGEST`].
+    fn needs_digest(&mut self, entry: &Entry) -> bool {
+        let top = entry.path.split(|byte| *byte == b'/').next();
+        if !self.is_layer || top != Some(CONTENT.as_bytes()) {
+            return false;
+        }
+        self.upload_bytes = self.upload_bytes.saturating_add(entry.size.max(FILE_BYTES_MIN));
+        self.upload_bytes >= DIGESTS_FROM_BYTES
     }
 
     /// Creates `name` in `parent` as a hard link to `target`, the path of a file that has already
@@ -444,11 +476,12 @@ pub(crate) fn open_inside(
 }
 
 /// Returns whether a layer may set this extended attribute. The archive of a layer must not set
-/// attributes that overlayfs interprets (`trusted.overlay.*`, `user.overlay.*`). Only Disco itself
-/// sets those attributes.
+/// attributes that overlayfs interprets (`trusted.overlay.*`, `user.overlay.*`), nor a file's
+/// digest. Only Disco itself sets those attributes.
 fn is_allowed_in_layer(attribute: &[u8]) -> bool {
-    let is_plain_user_attribute =
-        attribute.starts_with(b"user.") && !attribute.starts_with(b"user.overlay.");
+    let is_plain_user_attribute = attribute.starts_with(b"user.")
+        && !attribute.starts_with(b"user.overlay.")
+        && attribute != CONTENT_DIGEST.as_bytes();
     attribute == CAPABILITIES || is_plain_user_attribute
 }
 

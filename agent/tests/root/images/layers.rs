@@ -309,3 +309,25 @@ fn a_layer_that_the_disk_has_no_room_for_is_not_unpacked_again_and_again() {
     assert_eq!(rig.layers().into_iter().collect::<Vec<_>>(), [name.hex()]);
     drop(disk);
 }
+
+#[test]
+fn only_the_files_of_a_large_upload_get_digests_and_an_archive_cannot_forge_them() {
+    const DIGEST: &str = "user.disco.sha256";
+    let rig = Rig::new();
+    let large = vec![0; 5 << 20];
+    let forged = "f".repeat(32);
+    let forged = [("SCHILY.xattr.user.disco.sha256", forged.as_str())];
+    let archive = Archive::default()
+        .add(Entry { path: "program", content: &large, ..PLAIN })
+        .with(&forged)
+        .file("content/first", "1")
+        .add(Entry { path: "content/large", content: &large, mode: 0o400, ..PLAIN })
+        .with(&forged)
+        .file("content/last", "2");
+    let layer = unpack(&rig, archive, &[]).expect("the archive is valid");
+
+    let noted = ["program", "content/first", "content/large", "content/last"]
+        .map(|name| attribute(&layer.join(name), DIGEST));
+    let of = |content: &[u8]| Some(digest(content).bytes().to_vec());
+    assert_eq!(noted, [None, None, of(&large), of(b"2")]);
+}

@@ -250,8 +250,9 @@ impl OpenPart<'_> {
 
         // Work out which files were delivered before, including by an interrupted delivery.
         let mut volume_listing = read_listing(&mount_point.metadata_folder.join(LISTING));
-        let mut new = FileListing::of(from)?;
+        let mut new = FileListing::of_layer(from)?;
         let mut last = volume_listing.subtree(below);
+        let is_last_saved = !is_missing && last_layer.is_some() && !notes.in_progress.exists();
         if is_missing {
             last = FileListing::default();
         } else if last_layer.is_none() && last != new {
@@ -265,7 +266,9 @@ impl OpenPart<'_> {
             volume_listing.add(below, listing.clone());
             write_note(&mount_point.metadata_folder.join(LISTING), &codec::encode(&volume_listing))
         };
-        write_listing(&last)?;
+        if !is_last_saved {
+            write_listing(&last)?;
+        }
         write_note(layer_note, b"")?;
 
         // A restart delivers only the changes that cannot harm the service's data. A missing file
@@ -449,7 +452,7 @@ fn recover_last_listing(
     match (last_delivered_layer(to), previous_upload) {
         // The previous upload is the same as the new one.
         (Some(delivered), _) if delivered == layer => *last = new.clone(),
-        (None, Some(previous_upload)) => *last = FileListing::of(previous_upload)?,
+        (None, Some(previous_upload)) => *last = FileListing::of_layer(previous_upload)?,
         // Each folder in the volume also has an extended attribute with digests of the files that
         // were copied into it. Rebuild the list from those.
         _ => UploadDelivery { from, to, last: &FileListing::default(), new }

@@ -12,10 +12,11 @@ mod sqlite;
 pub(in crate::container) use restart::RestartPlan;
 
 use super::copy;
+use crate::layers::CONTENT_DIGEST;
 use disco_model::base::codec;
 use disco_os::folder::durable::{self, Batch};
 use minicbor::{Decode, Encode, bytes::ByteVec};
-use ring::digest::{Context, SHA256};
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use rustix::fs::{
     Mode, OFlags, ResolveFlags, XattrFlags, lgetxattr, lremovexattr, lsetxattr, openat2,
 };
@@ -77,7 +78,26 @@ impl FileListing {
     /// Lists `top` and everything in it, with the permissions and a digest of each entry. Symbolic
     /// links are not followed.
     pub(in crate::container) fn of(top: &Path) -> io::Result<FileListing> {
-        let mut listing = FileListing::default();
+        FileListing::with_contents(top, content_of)
+    }
+
+    /// Like [`FileListing::of`], for files in a layer, which never change. So it takes the digests
+    /// that were noted when they were unpacked.
+    pub(in crate::container) fn of_layer(top: &Path) -> io::Result<FileListing> {
+        FileListing::with_contents(top, |path, metadata| {
+            let mut digest = [0; SHA256_OUTPUT_LEN];
+            match lgetxattr(path, CONTENT_DIGEST, &mut digest[..]) {
+                Ok(SHA256_OUTPUT_LEN) => Ok(Content::File(digest.to_vec().into())),
+                _ => content_of(path, metadata),
+            }
+        })
+    }
+
+    fn with_contents(
+        top: &Path,
+        content_of: fn(&Path, &fs::Metadata) -> io::Result<Content>,
+    ) -> io::Result<FileListing> {
+        let mut entries = Vec::new();
         let mut pending = vec![PathBuf::new()];
         while let Some(name) = pending.pop() {
             let path = join(top, &name);
@@ -91,9 +111,9 @@ impl FileListing {
                 content: content_of(&path, &metadata)?,
                 permissions: (metadata.uid(), metadata.gid(), metadata.mode()),
             };
-            listing.0.insert(listing_key(&name), entry);
+            entries.push((listing_key(&name), entry));
         }
-        Ok(listing)
+        Ok(FileListing(BTreeMap::from_iter(entries)))
     }
 
     fn content(&self, name: &ByteVec) -> Option<&Content> {
@@ -147,12 +167,20 @@ pub(crate) struct UploadDelivery<'a> {
 impl UploadDelivery<'_> {
     /// The paths whose content the user has changed, each folder before what it holds.
     fn paths_changed_by_user(&self) -> BTreeSet<&ByteVec> {
-        self.last
-            .0
-            .keys()
-            .chain(self.new.0.keys())
-            .filter(|name| self.last.content(name) != self.new.content(name))
-            .collect()
+        // Both listings are sorted, so walk through them side by side.
+        let mut last = self.last.entries().peekable();
+        let mut changed = BTreeSet::new();
+        for (name, entry) in self.new.entries() {
+            while let Some((deleted, _)) = last.next_if(|(other, _)| *other < name) {
+                changed.insert(deleted);
+            }
+            let before = last.next_if(|(other, _)| *other == name);
+            if before.is_none_or(|(_, before)| before.content != entry.content) {
+                changed.insert(name);
+            }
+        }
+        changed.extend(last.map(|(deleted, _)| deleted));
+        changed
     }
 
     /// Rebuilds `last`, the listing of the previous upload, when no saved listing exists, as after
@@ -166,8 +194,10 @@ impl UploadDelivery<'_> {
             // is a single file. The upload's top folder has no digest.
             let Some(holder) = digest_holder(name, entry) else { continue };
             let mut digests = [0; 4096];
-            let length =
-                lgetxattr(join(self.to, holder), DIGESTS_XATTR, &mut digests[..]).unwrap_or(0);
+            let Ok(length) = lgetxattr(join(self.to, holder), DIGESTS_XATTR, &mut digests[..])
+            else {
+                continue;
+            };
             let was_delivered = |content: &Content| {
                 digests[..length]
                     .chunks(DIGEST_BYTES)
@@ -208,6 +238,15 @@ impl UploadDelivery<'_> {
     pub(in crate::container) fn conflicts(&self) -> io::Result<Vec<PathBuf>> {
         let mut conflicts = Vec::new();
         let mut deleted = Vec::new();
+        // A first delivery usually finds an empty folder, in which nothing can be lost.
+        let top = Path::new("");
+        if self.new.content(&listing_key(top)) == Some(&Content::Folder)
+            && self.content_in_volume(top)? == Some(Content::Folder)
+            && fs::read_dir(self.to)?.next().is_none()
+        {
+            return Ok(conflicts);
+        }
+
         for name in self.paths_changed_by_user() {
             let path = path_of(name);
             let last = self.last.content(name);
@@ -658,6 +697,24 @@ mod tests {
             let lost = UploadDelivery { last: &last, ..second }.conflicts().unwrap();
             assert_eq!(lost.len(), if has_marks { losses } else { 1 });
         }
+    }
+
+    #[test]
+    fn a_noted_digest_counts_in_a_layer_but_not_in_a_volume() {
+        let top = tempfile::tempdir().unwrap();
+        let [files, edited] = ["files", "edited"].map(|name| top.path().join(name));
+        folder(&files, "noted=1 d/plain=1 link>noted");
+        folder(&edited, "noted=2 d/plain=1 link>noted");
+        let honest = FileListing::of(&files).unwrap();
+        assert_eq!(FileListing::of_layer(&files).unwrap(), honest);
+
+        // An older tmpfs has no extended attributes.
+        let digest = ring::digest::digest(&SHA256, b"2");
+        let noted =
+            lsetxattr(files.join("noted"), CONTENT_DIGEST, digest.as_ref(), XattrFlags::empty());
+        let expected = FileListing::of(if noted.is_ok() { &edited } else { &files }).unwrap();
+        assert_eq!(FileListing::of_layer(&files).unwrap(), expected);
+        assert_eq!(FileListing::of(&files).unwrap(), honest);
     }
 
     #[test]
