@@ -261,7 +261,10 @@ impl ProjectChange {
             SecretsSet(_) => leader(9).adding(),
             SecretsSetWithoutMigrations(_) => leader(14).adding(),
             LimitedReturn { .. } => leader(8),
-            Run(run) if run.is_detached.is_some() => leader(10).adding(),
+            // Releases up to level 13 have applied each detached run as 10, so a replay must too.
+            Run(run) if run.is_detached.is_some() && run.spec.feature_level() <= 13 => {
+                leader(10).adding()
+            }
             Run(run) => leader(run.spec.feature_level().max(9)).adding(),
             Apply(version) if version.replaces_plain_text() => leader(14).adding(),
             Apply(version) if version.base.is_some() => leader(11).adding(),

@@ -256,3 +256,18 @@ fn a_detached_run_that_cannot_start_stays_until_it_is_stopped() {
     change(&mut cluster, &FIRST, ProjectChange::ServicesStop(vec![name]));
     assert!(cluster.state.services.is_empty());
 }
+
+#[test]
+fn a_detached_run_waits_for_the_feature_level_of_its_options() {
+    let level = |omits_addresses| {
+        let run = RunRequest {
+            service: "web".into(),
+            spec: disco_model::services::service::ServiceSpec { omits_addresses, ..spec("web", 1) },
+            secrets: Default::default(),
+            has_ports: false,
+            is_detached: Some(true),
+        };
+        Command::Project { project: FIRST, change: ProjectChange::Run(run.into()) }.feature_level()
+    };
+    assert_eq!([None, Some(true)].map(level), [10, 14]);
+}
