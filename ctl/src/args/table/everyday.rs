@@ -451,12 +451,13 @@ On a terminal, `disco up` ends by following the logs. Ctrl-C leaves the services
         words: ["rm"],
         operands: [services = SERVICES],
         flags: [
-            yes = switch("force", "do not ask").short('f'),
+            force = switch("force", "do not ask").short('f'),
+            yes = switch("yes", "the same as --force").short('y'),
             stops = switch("stop", "also remove running services").short('s'),
             _ = switch("volumes", "has no effect: only `disco down -v` removes volumes").short('v'),
         ],
         summary: "remove stopped and exited services",
-        parse: Ok(Command::Everyday(EverydayCommand::Rm { services, stops, yes })),
+        parse: Ok(Command::Everyday(EverydayCommand::Rm { services, stops, yes: yes || force })),
     },
     command! {
         words: ["kill"],

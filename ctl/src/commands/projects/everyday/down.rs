@@ -214,7 +214,8 @@ pub async fn remove_stopped(
     status.services.retain(|service| stops || service.stopped || has_ended(service));
     let names: Vec<String> = selection::names(&status);
     if names.is_empty() {
-        return session.changed(&v1::WriteReply::default(), "no service is stopped");
+        let message = "no service is stopped; `disco rm -s` also removes running ones";
+        return session.changed(&v1::WriteReply::default(), message);
     }
     if !ask(session.out, yes, &format!("Remove {}?", joined(&names))).await? {
         return Err(Failure::negative("nothing was removed").hint("`disco rm -f` does not ask"));
