@@ -145,7 +145,7 @@ fn each_guard_answers_as_recorded() {
         Vec::from_iter(include_str!("answers.txt").lines().filter(|it| !it.starts_with('#')));
     assert_eq!(rows.len(), GUARDS.len());
     for (row, &(guard, _)) in rows.iter().zip(GUARDS) {
-        let mut cells = row.split_whitespace().flat_map(|cell| cell.rsplit('>').next());
+        let mut cells = row.split_whitespace();
         assert_eq!(cells.next(), json!(guard).as_str());
         for (command, _) in COMMANDS {
             let sign = |caller| match provoke(guard, command, caller).map(|it| it.answer(caller)) {
