@@ -379,7 +379,7 @@ impl Placing {
 fn is_needless(replacement: &Path, existing: &Path, buffer: &mut [u8]) -> io::Result<bool> {
     let [one, other] =
         [replacement, existing].map(|path| open(path, OFlags::empty(), File::options().read(true)));
-    let (mut one, mut other) = (one?, other?);
+    let (one, other) = (one?, other?);
     let facts = |file: &File| {
         let it = file.metadata()?;
         io::Result::Ok((it.len(), it.uid(), it.gid(), it.mode(), it.modified()?, it.nlink()))
@@ -388,12 +388,21 @@ fn is_needless(replacement: &Path, existing: &Path, buffer: &mut [u8]) -> io::Re
     if facts(&one)? != facts(&other)? || has_attributes(&one) || has_attributes(&other) {
         return Ok(false);
     }
+    begins_with(other, one, buffer)
+}
 
-    let (piece, other_piece) = buffer.split_at_mut(buffer.len() / 2);
+/// Returns whether the content of `whole` begins with that of `prefix`. Reads both into `buffer`.
+///
+/// # Errors
+/// `prefix` cannot be read. If `whole` cannot, the result is `false`.
+pub fn begins_with(mut whole: File, mut prefix: File, buffer: &mut [u8]) -> io::Result<bool> {
+    let (piece, piece_of_whole) = buffer.split_at_mut(buffer.len() / 2);
     loop {
-        let length = one.read(piece)?;
-        other.read_exact(&mut other_piece[..length])?;
-        if length == 0 || piece[..length] != other_piece[..length] {
+        let length = prefix.read(piece)?;
+        if length == 0
+            || whole.read_exact(&mut piece_of_whole[..length]).is_err()
+            || piece[..length] != piece_of_whole[..length]
+        {
             return Ok(length == 0);
         }
     }

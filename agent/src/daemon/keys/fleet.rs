@@ -12,8 +12,8 @@ use crate::{
         saved_state::SavedFiles,
     },
     drivers::{
-        api::Api, inbox::ReplicaHandle, peers::fleet, programs::ProgramStore,
-        runtime::exec::RunnerHandle, store::DiskQueue,
+        api::Api, api::clients::devices::Wake, inbox::ReplicaHandle, peers::fleet,
+        programs::ProgramStore, runtime::exec::RunnerHandle, store::DiskQueue,
     },
 };
 use async_io::Timer;
@@ -27,7 +27,6 @@ use disco_model::{
     query::ManagerAddress,
 };
 use disco_pki::{KeyFiles, TlsTrust, random_fraction};
-use futures_lite::future::or;
 use proto::{Spawner, wire::refusal::code_of};
 use std::{
     collections::BTreeMap,
@@ -49,8 +48,7 @@ const MEASURED_WITHIN: Duration = Duration::from_secs(120);
 #[derive(Clone)]
 pub(in crate::daemon) struct FleetMember {
     record: Arc<Mutex<DeviceRecord>>,
-    wake: async_channel::Sender<()>,
-    woken: async_channel::Receiver<()>,
+    wake: Arc<Wake>,
 }
 
 impl FleetMember {
@@ -78,8 +76,7 @@ impl FleetMember {
             data_dir.save_identity(identity)?;
             files.save_device_record(&record)?;
         }
-        let (wake, woken) = async_channel::bounded(1);
-        Ok(Some(FleetMember { record: Arc::new(Mutex::new(record)), wake, woken }))
+        Ok(Some(FleetMember { record: Arc::new(Mutex::new(record)), wake: Arc::default() }))
     }
 
     /// See `DeviceRecord::first_cluster`.
@@ -89,7 +86,7 @@ impl FleetMember {
 
     /// Makes the device look for a statement soon.
     pub(in crate::daemon) fn look_for_statement(&self) {
-        let _ = self.wake.try_send(());
+        self.wake.wake();
     }
 
     /// Returns what the device may trust of the CAs in its orders, if anything. Queues the write of
@@ -148,10 +145,7 @@ impl CatchUp {
     pub(in crate::daemon) async fn run(self) {
         let mut last_reason = String::new();
         loop {
-            let alarm = async {
-                Timer::after(LOOK_EVERY.mul_f32(1.0 + random_fraction() / 2.0)).await;
-            };
-            or(alarm, async { self.member.woken.recv().await.unwrap_or_default() }).await;
+            self.member.wake.wait(Some(LOOK_EVERY.mul_f32(1.0 + random_fraction() / 2.0))).await;
 
             // A restart would end the trial of a new program.
             if self.programs.trial().is_none() {

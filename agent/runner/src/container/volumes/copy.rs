@@ -7,7 +7,7 @@
 //! keeps its owner and mode if a non-root user can already write to it.
 
 use crate::storage::attributes::copy_attributes;
-use disco_os::archive::is_portable;
+use disco_os::archive::{is_portable, place::begins_with};
 use rustix::{
     fs::CWD,
     io::Errno,
@@ -16,7 +16,7 @@ use rustix::{
 use std::{
     collections::BTreeMap,
     fs::{self, File, Metadata},
-    io::{self, ErrorKind, Read},
+    io::{self, ErrorKind},
     ops::Deref,
     os::{
         fd::{AsRawFd, OwnedFd},
@@ -146,26 +146,12 @@ pub(crate) fn make_way(from: &Path, to: &Path) -> io::Result<()> {
     let is_redundant = match fs::read_link(from) {
         Ok(target) => fs::read_link(to).is_ok_and(|existing_target| existing_target == target),
         // `from` is not a symbolic link, so compare the content.
-        Err(_) => existing.is_file() && begins_with(from, to)?,
+        Err(_) => {
+            existing.is_file()
+                && begins_with(File::open(from)?, File::open(to)?, &mut vec![0; 64 << 10])?
+        }
     };
     if is_redundant { fs::remove_file(to) } else { set_aside(to) }
-}
-
-/// Returns whether the content of the file `whole` starts with the content of the file `prefix`.
-fn begins_with(whole: &Path, prefix: &Path) -> io::Result<bool> {
-    let mut whole = File::open(whole)?;
-    let mut prefix = File::open(prefix)?;
-    let mut prefix_chunk = vec![0; 64 << 10];
-    let mut whole_chunk = vec![0; 64 << 10];
-    loop {
-        let length = prefix.read(&mut prefix_chunk)?;
-        if length == 0
-            || whole.read_exact(&mut whole_chunk[..length]).is_err()
-            || prefix_chunk[..length] != whole_chunk[..length]
-        {
-            return Ok(length == 0);
-        }
-    }
 }
 
 /// Frees `path` by appending `.before-merge` to the entry's name until the name is unused, and says

@@ -29,7 +29,7 @@ impl Wake {
     }
 
     /// Waits for a wake-up, or until `pause` is over.
-    async fn wait(&self, pause: Option<Duration>) {
+    pub(crate) async fn wait(&self, pause: Option<Duration>) {
         let timer = async {
             pause.map_or_else(async_io::Timer::never, async_io::Timer::after).await;
         };
