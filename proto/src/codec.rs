@@ -1,6 +1,6 @@
 //! prost's codec with small initial buffers.
 //!
-//! By default each call allocates 8 KiB for each direction, for which musl maps and unmaps pages.
+//! By default each call allocates 8 KiB for each direction.
 //! Most messages are far smaller, and a buffer grows when it must.
 
 use prost::Message;

@@ -248,7 +248,7 @@ impl SelfTest {
             };
             (last_reported, free_before) = (conditions, free);
             // The code of this test need not stay in memory until the next one.
-            let _ = syscall::release_code_pages();
+            syscall::give_back_memory();
             async { _ = Timer::after(if is_urgent { SOON } else { EVERY }).await }
                 .or(self.images.room.news())
                 .or(self.ingress.port_news())

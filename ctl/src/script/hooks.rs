@@ -103,7 +103,7 @@ async fn give_memory_back<T>() -> T {
         async_io::Timer::after(syscall::CODE_KEPT).await;
         // This only saves memory, so errors do not matter.
         let _ = syscall::release_stack();
-        let _ = syscall::release_code_pages();
+        syscall::give_back_memory();
     }
 }
 

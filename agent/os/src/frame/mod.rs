@@ -3,7 +3,6 @@
 
 pub mod blocking;
 
-use crate::syscall::BlockReuse;
 use disco_model::{base::codec, services::runner::MESSAGE_BYTES_MAX};
 use futures_lite::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use minicbor::{Decode, Encode};
@@ -25,20 +24,12 @@ pub async fn send<T: Encode<()>>(
 /// # Errors
 /// The message is 4 GiB or larger.
 pub fn framed(message: &impl Encode<()>) -> io::Result<Vec<u8>> {
-    // Use a single buffer, because musl maps and unmaps pages for each large allocation.
     let mut bytes = Vec::with_capacity(64);
-    encode_into(&mut bytes, message)?;
-    Ok(bytes)
-}
-
-/// Replaces `bytes` with the length, the codec's version and the encoded message.
-fn encode_into(bytes: &mut Vec<u8>, message: &impl Encode<()>) -> io::Result<()> {
-    bytes.clear();
     bytes.extend([0, 0, 0, 0, codec::VERSION]);
-    minicbor::encode(message, &mut *bytes).expect("writing to a Vec cannot fail");
+    minicbor::encode(message, &mut bytes).expect("writing to a Vec cannot fail");
     let head = head(bytes.len() - 4)?;
     bytes[..4].copy_from_slice(&head);
-    Ok(())
+    Ok(bytes)
 }
 
 /// Returns the four-byte length prefix for a message of `length` bytes.
@@ -83,67 +74,12 @@ pub async fn receive<T: for<'b> Decode<'b, ()>>(
 /// # Errors
 /// The connection broke, or the message is too long.
 pub async fn receive_bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Vec<u8>>> {
-    let mut bytes = Vec::new();
-    Ok(read_into(&mut bytes, stream).await?.then_some(bytes))
-}
-
-/// Reads one message into `bytes`. Returns false if the connection has closed.
-async fn read_into(bytes: &mut Vec<u8>, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<bool> {
     let mut head = [0; 4];
     match stream.read_exact(&mut head).await {
-        Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(false),
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
         read => read?,
     }
-    bytes.resize(length(head, MESSAGE_BYTES_MAX)?, 0);
-    stream.read_exact(bytes).await?;
-    Ok(true)
-}
-
-/// A reusable message buffer for one direction of a stream, so that musl does not map and unmap
-/// pages for each message.
-#[derive(Default)]
-pub struct Buffer {
-    bytes: Vec<u8>,
-    /// Makes the allocator also reuse the blocks into which libraries copy each message.
-    reuse: Option<BlockReuse>,
-}
-
-impl Buffer {
-    /// Sends one message through this buffer.
-    ///
-    /// # Errors
-    /// As [`send`].
-    pub async fn send<T: Encode<()>>(
-        &mut self,
-        stream: &mut (impl AsyncWrite + Unpin),
-        message: &T,
-    ) -> io::Result<()> {
-        encode_into(&mut self.bytes, message)?;
-        self.notice_bulk_data();
-        stream.write_all(&self.bytes).await
-    }
-
-    /// Receives one message through this buffer.
-    ///
-    /// # Errors
-    /// As [`receive`].
-    pub async fn receive<T: for<'b> Decode<'b, ()>>(
-        &mut self,
-        stream: &mut (impl AsyncRead + Unpin),
-    ) -> io::Result<Option<T>> {
-        if !read_into(&mut self.bytes, stream).await? {
-            return Ok(None);
-        }
-        self.notice_bulk_data();
-        decode(&self.bytes).map(Some)
-    }
-
-    /// Once a message is large, makes the allocator cache freed large blocks for as long as this
-    /// buffer exists, because more large messages are likely to follow.
-    fn notice_bulk_data(&mut self) {
-        const BULK_BYTES: usize = 32 * 1024;
-        if self.bytes.len() >= BULK_BYTES {
-            self.reuse.get_or_insert_with(BlockReuse::begin);
-        }
-    }
+    let mut bytes = vec![0; length(head, MESSAGE_BYTES_MAX)?];
+    stream.read_exact(&mut bytes).await?;
+    Ok(Some(bytes))
 }

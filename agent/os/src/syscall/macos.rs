@@ -165,27 +165,13 @@ pub fn next_signal(_fd: &std::fs::File) -> io::Result<i32> {
 
 pub const CODE_KEPT: Duration = Duration::from_secs(3600);
 
-pub struct BlockReuse(());
-
-impl BlockReuse {
-    pub fn begin() -> BlockReuse {
-        BlockReuse(())
-    }
-}
-
 pub fn tune_memory() {}
-
-pub fn trim_allocator() {}
 
 pub fn give_back_memory() {}
 
 pub(super) fn reset_inherited() {}
 
 pub fn release_stack() -> io::Result<()> {
-    Ok(())
-}
-
-pub fn release_code_pages() -> io::Result<()> {
     Ok(())
 }
 

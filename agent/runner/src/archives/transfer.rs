@@ -12,7 +12,6 @@ use disco_os::{
         tar::{Entry, Kind},
     },
     frame::blocking::{receive, send},
-    syscall::BlockReuse,
 };
 use std::{
     io::{self, BufWriter, Cursor, ErrorKind, Read, Write},
@@ -37,7 +36,6 @@ pub fn send_files(
     if action == FilesAction::List {
         return walk(&mut |entry, _| send(&mut daemon, &FilesOutput::Listed(listed(entry))));
     }
-    let _reuse = BlockReuse::begin();
     let mut archive = BufWriter::with_capacity(PIECE, Outgoing(daemon));
     let left_out = walk(&mut |entry, content| pack::write(&mut archive, entry, content))?;
     archive.write_all(&END).and_then(|()| archive.flush()).map(|()| left_out)
@@ -46,7 +44,7 @@ pub fn send_files(
 /// Asks for the archive, and returns it. Reading fails if it breaks off.
 pub(crate) fn receive_files(mut daemon: &UnixStream) -> io::Result<impl Read> {
     send(&mut daemon, &FilesOutput::Ready)?;
-    Ok(Incoming { daemon, piece: Cursor::default(), is_over: false, _reuse: BlockReuse::begin() })
+    Ok(Incoming { daemon, piece: Cursor::default(), is_over: false })
 }
 
 /// Tells the daemon how a `disco cp` transfer has ended. On success, `result` is the number of
@@ -96,7 +94,6 @@ struct Incoming<'a> {
     daemon: &'a UnixStream,
     piece: Cursor<Vec<u8>>,
     is_over: bool,
-    _reuse: BlockReuse,
 }
 
 impl Read for Incoming<'_> {

@@ -231,7 +231,7 @@ async fn serve_disk_test(
     .await;
 
     // Even an idle node asks this regularly, so release the memory that answering has paged in.
-    let _ = syscall::release_code_pages();
+    syscall::give_back_memory();
     result
 }
 

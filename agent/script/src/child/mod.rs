@@ -123,7 +123,7 @@ fn isolate_from_machine() {
 fn restrict_resources(memory_bytes: u64) -> io::Result<()> {
     syscall::limit_growth(memory_bytes)?;
     // Unmap the code pages, because much of the code that created the engine will not run again.
-    let _ = syscall::release_code_pages();
+    syscall::give_back_memory();
     // Ignore a failure, because the script also works at normal priority.
     let _ = syscall::lower_priority(NICE);
     Ok(())
@@ -532,8 +532,7 @@ impl Executor {
 /// Releases memory that a waiting script does not need: free heap memory, stack pages that only
 /// deep calls needed, and pages of the interpreter's code.
 fn release_pages() {
-    syscall::trim_allocator();
     // Ignore a failure: then the process only uses more memory.
     let _ = syscall::release_stack();
-    let _ = syscall::release_code_pages();
+    syscall::give_back_memory();
 }

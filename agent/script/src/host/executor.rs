@@ -133,7 +133,7 @@ impl Executor {
 
         // Unmap this process's code pages to save memory: the child is at its largest while it
         // starts, and this process mostly waits meanwhile.
-        let _ = syscall::release_code_pages();
+        syscall::give_back_memory();
         Ok(Executor {
             child,
             ended: None,

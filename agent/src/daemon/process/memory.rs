@@ -5,11 +5,10 @@ use disco_os::syscall;
 use futures_lite::future::or;
 use std::time::Duration;
 
-/// After a request, wait this long before returning free memory: more requests are likely to
-/// follow.
-const TRIM_AFTER: Duration = Duration::from_secs(10);
-/// How long code stays mapped after a request. The steps of a deploy run different code.
-const UNMAP_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the work that a request has caused may go on.
+const BUSY_AFTER_REQUEST: Duration = Duration::from_secs(10);
+/// How often memory is returned during that time. The steps of a deploy run different code.
+const BUSY_INTERVAL: Duration = Duration::from_millis(250);
 /// Return memory at least this often, because some work that uses memory is not reported to
 /// `Activity`.
 const TRIM_AT_LEAST_EVERY: Duration = Duration::from_secs(60);
@@ -21,24 +20,16 @@ const TRIM_AT_LEAST_EVERY: Duration = Duration::from_secs(60);
 pub(crate) async fn give_back(activity: Activity) {
     let mut activity_kind = ActivityKind::ClientRequest;
     loop {
-        // Unmap the code `rounds` times, each after a `pause`, and then trim the allocator once.
-        // After a client's request, more requests are likely, so the trim is put off for
-        // `TRIM_AFTER`.
         let (rounds, pause) = match activity_kind {
             ActivityKind::ClientRequest => {
-                let rounds_until_trim = TRIM_AFTER.as_millis() / UNMAP_INTERVAL.as_millis();
-                (rounds_until_trim, UNMAP_INTERVAL)
+                (BUSY_AFTER_REQUEST.as_millis() / BUSY_INTERVAL.as_millis(), BUSY_INTERVAL)
             }
-            // After background work, pause once, for a second (`CODE_KEPT`).
             ActivityKind::Routine => (1, syscall::CODE_KEPT),
         };
         for _ in 0..rounds {
             async_io::Timer::after(pause).await;
-            if let Err(error) = syscall::release_code_pages() {
-                log::debug!("cannot unmap code pages: {error}");
-            }
+            syscall::give_back_memory();
         }
-        syscall::trim_allocator();
         if let Err(error) = syscall::release_stack() {
             log::debug!("cannot give back the stack: {error}");
         }

@@ -16,7 +16,6 @@ use disco_model::{
     services::{runner::ExecInput, task::TaskNumber},
     volumes::files::{FilesAction, FilesOutput, FilesTarget, FilesWork, ListedFile},
 };
-use disco_os::syscall::BlockReuse;
 use futures_lite::{FutureExt, StreamExt, future, stream};
 use proto::{
     v1::{self, volume_input::Input as In, volume_output::Output as Out},
@@ -99,12 +98,7 @@ pub(super) async fn serve_on_any_node(
         serve_locally(api, request, pieces).await?
     } else {
         let input = stream::once(v1::VolumeInput { input: Some(In::Ask(request)) }).chain(pieces);
-        let replies = api.peers.volume_stream(id, &node.address, input).await?;
-        // The closure owns the guard, which therefore lasts as long as the stream.
-        let reuse = BlockReuse::begin();
-        Box::pin(replies.inspect(move |_| {
-            let _held = &reuse;
-        }))
+        Box::pin(api.peers.volume_stream(id, &node.address, input).await?)
     };
     if !work.action.writes() || volumes.is_empty() {
         return Ok(replies);
@@ -321,12 +315,7 @@ fn replies(
     feeder: smol::Task<Status>,
     error_if_silent: Status,
 ) -> VolumeReplies {
-    let reader = ReplyReader {
-        child,
-        feeder,
-        error_if_silent: Some(error_if_silent),
-        _reuse: BlockReuse::begin(),
-    };
+    let reader = ReplyReader { child, feeder, error_if_silent: Some(error_if_silent) };
     Box::pin(stream::unfold(Some(reader), |reader| async move {
         let mut reader = reader?;
         let output = reader.next_output().await;
@@ -342,7 +331,6 @@ struct ReplyReader {
     feeder: smol::Task<Status>,
     /// `None` after the first read.
     error_if_silent: Option<Status>,
-    _reuse: BlockReuse,
 }
 
 impl ReplyReader {

@@ -57,7 +57,6 @@ const SKIPPED_TESTS: u32 = 5;
 /// The connection to a program in the environment of a task. The program ends when this is dropped.
 pub struct ExecConnection {
     stream: Arc<Async<UnixStream>>,
-    buffer: frame::Buffer,
     _place: SemaphoreGuardArc,
 }
 
@@ -65,7 +64,6 @@ pub struct ExecConnection {
 /// the same time.
 pub struct ExecWriter {
     stream: Arc<Async<UnixStream>>,
-    buffer: frame::Buffer,
 }
 
 impl RunnerHandle {
@@ -112,8 +110,7 @@ impl RunnerHandle {
         frame::send(&mut &stream, &request).await?;
         match frame::receive(&mut &stream).await? {
             Some(ExecOutput::Started) => {
-                let buffer = frame::Buffer::default();
-                Ok(Some(ExecConnection { stream: Arc::new(stream), buffer, _place: permit }))
+                Ok(Some(ExecConnection { stream: Arc::new(stream), _place: permit }))
             }
             Some(ExecOutput::Refused(reason)) => {
                 Err(io::Error::new(ErrorKind::InvalidInput, reason))
@@ -414,7 +411,7 @@ impl RunnerHandle {
 
 impl ExecConnection {
     pub fn writer(&self) -> ExecWriter {
-        ExecWriter { stream: self.stream.clone(), buffer: frame::Buffer::default() }
+        ExecWriter { stream: self.stream.clone() }
     }
 
     /// The program's next output. The last message says how the program ended; after it comes
@@ -423,7 +420,7 @@ impl ExecConnection {
     /// # Errors
     /// The runner is gone.
     pub async fn read(&mut self) -> io::Result<Option<ExecOutput>> {
-        self.buffer.receive(&mut &*self.stream).await
+        frame::receive(&mut &*self.stream).await
     }
 }
 
@@ -439,7 +436,7 @@ impl ExecWriter {
     /// # Errors
     /// The runner is gone.
     pub async fn write(&mut self, input: &ExecInput) -> io::Result<()> {
-        self.buffer.send(&mut &*self.stream, input).await
+        frame::send(&mut &*self.stream, input).await
     }
 
     /// Ends the program.

@@ -20,12 +20,9 @@ use crate::{
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{base::shell, volumes::files::FilesAction};
-use disco_os::{
-    archive::{
-        pack,
-        place::{Owners, Shape, place},
-    },
-    syscall::BlockReuse,
+use disco_os::archive::{
+    pack,
+    place::{Owners, Shape, place},
 };
 use futures_lite::{FutureExt as _, future};
 use proto::v1::{self, volume_input::Input, volume_output::Output};
@@ -230,7 +227,6 @@ async fn copy(
     let interruption = matches!(to, Operand::Local(_)).then(Interruption::catch);
 
     // Pack and unpack concurrently, with the archive passing through `pieces`.
-    let _reuse = BlockReuse::begin();
     let failed = |error: io::Error| Failure::negative(what).because(error.to_string());
     let mut sent = Ok(0);
     let sending = async {

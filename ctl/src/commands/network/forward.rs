@@ -16,7 +16,6 @@ use crate::{
     web,
 };
 use async_io::Async;
-use disco_os::syscall::BlockReuse;
 use futures_lite::{AsyncReadExt as _, AsyncWriteExt as _, future::zip};
 use proto::{Spawner, v1};
 use std::{
@@ -140,7 +139,6 @@ impl Forward {
     /// Relays data between the local `socket` and a new tunnel to the task, until both directions
     /// are finished. Either side may close its sending half and keep receiving.
     async fn carry(&self, mut socket: &Async<TcpStream>) -> Result<(), Failure> {
-        let _reuse = BlockReuse::begin();
         let (sender, mut replies) = self.open().await?;
 
         let mut reader = socket;

@@ -19,7 +19,6 @@ use crate::{
     },
 };
 use async_channel::Sender;
-use disco_os::syscall::BlockReuse;
 use futures_lite::FutureExt as _;
 use proto::v1::{self, exec_input::Input, exec_output::Output};
 use std::{
@@ -247,7 +246,6 @@ pub async fn attach(
         .map(|_| RawMode::begin())
         .transpose()
         .map_err(|error| Failure::error("cannot use the terminal").because(error.to_string()))?;
-    let _reuse = BlockReuse::begin();
     let stdin_sender = input.clone();
 
     // Forward stdin on a thread. It cannot be cancelled while it waits for input, so it may run

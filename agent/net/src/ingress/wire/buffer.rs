@@ -1,8 +1,7 @@
 //! Buffers for bytes in transit. An empty buffer holds no memory, so idle connections need none.
 //!
-//! Memory blocks are pooled, because musl's allocator is slow and maps each large block anew. The
-//! blocks in use are also counted: the more bytes wait for slow readers, the smaller are the pieces
-//! that the process reads.
+//! Memory blocks are pooled, and those in use are counted: the more bytes wait for slow readers,
+//! the smaller are the pieces that the process reads.
 
 use std::{
     cell::RefCell,

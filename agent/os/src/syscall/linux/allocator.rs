@@ -1,271 +1,304 @@
-//! The global allocator: the system's allocator, plus a cache of a few large blocks while bulk data
-//! flows.
+//! The global allocator of a release: dlmalloc for small blocks, and musl's own for large ones.
 //!
-//! musl maps and unmaps pages for each large block, and rustls, prost and minicbor allocate one for
-//! each piece of a stream. That would take a third of the stream's CPU time. Code that streams data
-//! turns the cache on by holding a [`BlockReuse`] guard. When the last guard is dropped, the cache
-//! is emptied.
+//! musl maps and unmaps pages whenever its heap grows and shrinks, which takes a third of the CPU
+//! time of a script's start or of a stream. dlmalloc keeps free pages until [`release_free_pages`]
+//! is called, and packs blocks more tightly.
+//!
+//! The heap's lock is not reset by fork(2). So, as for any other lock, the child of a process with
+//! several threads must not allocate.
 
-use libc::c_void;
+use super::memory::page_size;
+use dlmalloc::Dlmalloc;
 use std::{
     alloc::{GlobalAlloc, Layout, System},
-    ops::RangeInclusive,
+    cell::Cell,
     ptr::null_mut,
-    sync::atomic::{AtomicPtr, AtomicUsize, Ordering::SeqCst},
+    sync::{Mutex, MutexGuard, PoisonError},
 };
 
-/// The sizes of the cached blocks: from a TLS record to a message with 64 KiB of data.
-const CACHED_SIZES: RangeInclusive<usize> = 16 * 1024..=72 * 1024;
-/// Each block of malloc(3) has this alignment.
-const ALIGN: usize = align_of::<libc::max_align_t>();
+/// From this size on, musl gives each block a mapping of its own, which grows without a copy and
+/// is unmapped when it is freed.
+const LARGE_BYTES: usize = 128 * 1024;
+/// The heap grows by mappings of this size, called segments.
+const SEGMENT_BYTES: usize = 2 * LARGE_BYTES;
 
 #[cfg_attr(target_env = "musl", global_allocator)]
-static ALLOCATOR: Allocator = Allocator;
-/// How many values of [`BlockReuse`] exist.
-static GUARD_COUNT: AtomicUsize = AtomicUsize::new(0);
-/// The cached blocks. Each slot is null or a block from malloc(3), and whoever swaps a block out
-/// owns it. There is no lock, because a lock could stay locked in the child of a fork.
-static CACHED_BLOCKS: [AtomicPtr<c_void>; 8] = [const { AtomicPtr::new(null_mut()) }; 8];
+static ALLOCATOR: Allocator = Allocator::new();
 
-/// While a value of this type exists, the process caches up to 0.6 MB of freed blocks.
-pub struct BlockReuse(());
+/// Returns the heap's free pages to the kernel.
+pub(super) fn release_free_pages() {
+    ALLOCATOR.release_free_pages();
+}
 
-impl BlockReuse {
-    pub fn begin() -> BlockReuse {
-        GUARD_COUNT.fetch_add(1, SeqCst);
-        BlockReuse(())
+struct Allocator {
+    heap: Mutex<Dlmalloc<Segments>>,
+}
+
+impl Allocator {
+    const fn new() -> Allocator {
+        let segments = Segments { may_grow: true, count: Cell::new(0) };
+        let mut heap = Dlmalloc::new_with_allocator(segments);
+        assert!(heap.set_granularity(SEGMENT_BYTES));
+        Allocator { heap: Mutex::new(heap) }
+    }
+
+    fn heap(&self) -> MutexGuard<'_, Dlmalloc<Segments>> {
+        self.heap.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Unmaps the segments that are entirely free, and empties the free pages of the others.
+    ///
+    /// dlmalloc does not list its free blocks. So this allocates all of them, the largest first,
+    /// discards their pages, and frees them again.
+    fn release_free_pages(&self) {
+        let page = page_size();
+        let mut heap = self.heap();
+        // SAFETY: this touches only memory that is free.
+        unsafe { heap.trim(0) };
+
+        heap.allocator_mut().may_grow = false;
+        // The blocks that were taken form a list: each begins with a pointer to the previous one.
+        let mut taken = null_mut::<u8>();
+        let mut bytes = SEGMENT_BYTES;
+        while bytes >= page {
+            // SAFETY: the call takes a number.
+            let block = unsafe { heap.c_malloc(bytes) };
+            if block.is_null() {
+                bytes -= bytes / 16;
+                continue;
+            }
+            let start = (block.addr() + size_of::<*mut u8>()).next_multiple_of(page);
+            let end = (block.addr() + bytes) / page * page;
+            // SAFETY: the block is ours, and is aligned for a pointer. The discarded pages lie
+            // inside it, behind that pointer.
+            unsafe {
+                block.cast::<*mut u8>().write(taken);
+                if start < end {
+                    libc::madvise(block.with_addr(start).cast(), end - start, libc::MADV_DONTNEED);
+                }
+            }
+            taken = block;
+        }
+        while !taken.is_null() {
+            // SAFETY: each block of the list is from `c_malloc`, and is freed once, after it is read.
+            unsafe {
+                let previous = taken.cast::<*mut u8>().read();
+                heap.c_free(taken);
+                taken = previous;
+            }
+        }
+        heap.allocator_mut().may_grow = true;
     }
 }
 
-impl Drop for BlockReuse {
-    fn drop(&mut self) {
-        GUARD_COUNT.fetch_sub(1, SeqCst);
-        ALLOCATOR.empty_cache_if_off();
-    }
-}
-
-struct Allocator;
-
-// SAFETY: the alignment, which a block never changes, decides between `System` and malloc(3). A
-// kept block is given out once, and only if it is large enough.
+// SAFETY: a block's size, which the caller always passes, says which of the two allocators has it.
+// The methods are never inlined, to keep the machine code at their many call sites small.
 unsafe impl GlobalAlloc for Allocator {
+    // SAFETY: the caller's promise.
+    #[inline(never)]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if layout.align() > ALIGN {
-            // SAFETY: the caller's promise.
+        if layout.size() >= LARGE_BYTES {
             return unsafe { System.alloc(layout) };
         }
-        self.take(layout.size()).cast()
-    }
-
-    // SAFETY: the caller's promise.
-    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        if layout.align() > ALIGN {
-            return unsafe { System.dealloc(block, layout) };
-        }
-        unsafe { self.give(block.cast()) }
+        unsafe { self.heap().malloc(layout.size(), layout.align()) }
     }
 
     // SAFETY: the caller's promise.
     #[inline(never)]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        if layout.align() > ALIGN {
+        if layout.size() >= LARGE_BYTES {
             return unsafe { System.alloc_zeroed(layout) };
         }
-        if !is_reused(layout.size()) {
-            // SAFETY: calloc takes numbers.
-            return unsafe { libc::calloc(layout.size(), 1).cast() };
-        }
-        let block = self.take(layout.size()).cast::<u8>();
-        if !block.is_null() {
-            // SAFETY: the block is ours, and has at least this size.
-            unsafe { block.write_bytes(0, layout.size()) };
-        }
-        block
+        unsafe { self.heap().calloc(layout.size(), layout.align()) }
     }
 
     // SAFETY: the caller's promise.
     #[inline(never)]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        if layout.size() >= LARGE_BYTES {
+            return unsafe { System.dealloc(block, layout) };
+        }
+        unsafe { self.heap().c_free(block) }
+    }
+
+    // SAFETY: the caller's promise, which includes that `bytes` is a valid size for this alignment.
+    // A block that changes its allocator is copied within both sizes, and is then freed.
+    #[inline(never)]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
-        if layout.align() > ALIGN {
-            return unsafe { System.realloc(block, layout, bytes) };
-        }
-        // A message that is being encoded grows from a few bytes to the size of a piece.
-        if layout.size() >= *CACHED_SIZES.start() || !is_reused(bytes) {
-            // SAFETY: with this alignment, the caller's block is from malloc(3).
-            return unsafe { libc::realloc(block.cast(), bytes).cast() };
-        }
-        let larger = self.take(bytes).cast::<u8>();
-        if !larger.is_null() {
-            // SAFETY: `larger` is another block than the caller's, and is longer. The caller's
-            // block is from malloc(3), and is given up by this call.
-            unsafe {
-                larger.copy_from_nonoverlapping(block, layout.size());
-                libc::free(block.cast());
-            }
-        }
-        larger
-    }
-}
-
-/// Whether a block of this size may come from the cache, which is on while a guard exists.
-fn is_reused(bytes: usize) -> bool {
-    CACHED_SIZES.contains(&bytes) && GUARD_COUNT.load(SeqCst) > 0
-}
-
-// `take` and `give` have the same arguments as malloc and free, and are never inlined, to keep the
-// machine code at their many call sites small.
-impl Allocator {
-    /// Allocates like malloc(3), but prefers a cached block of at least `bytes` and less than twice
-    /// that.
-    #[inline(never)]
-    fn take(&self, bytes: usize) -> *mut c_void {
-        if is_reused(bytes) {
-            for slot in &CACHED_BLOCKS {
-                // There is no lock, so take the block out of its slot before looking at it.
-                let block = slot.swap(null_mut(), SeqCst);
-                // SAFETY: each pointer comes out of a slot, so it is null or a block from malloc
-                // that this thread now owns. Null has the size 0, and may be freed.
-                unsafe {
-                    if (bytes..2 * bytes).contains(&libc::malloc_usable_size(block)) {
-                        return block;
-                    }
-                    // The size does not fit, so put the block back. If another thread has
-                    // filled the slot meanwhile, free that thread's block.
-                    let displaced = slot.swap(block, SeqCst);
-                    libc::free(displaced);
+        match (layout.size() >= LARGE_BYTES, bytes >= LARGE_BYTES) {
+            (true, true) => unsafe { System.realloc(block, layout, bytes) },
+            (false, false) => unsafe {
+                self.heap().realloc(block, layout.size(), layout.align(), bytes)
+            },
+            _ => unsafe {
+                let moved = self.alloc(Layout::from_size_align_unchecked(bytes, layout.align()));
+                if !moved.is_null() {
+                    moved.copy_from_nonoverlapping(block, layout.size().min(bytes));
+                    self.dealloc(block, layout);
                 }
-                // If the last guard was dropped while the block was out, the cache must be
-                // emptied again.
-                self.empty_cache_if_off();
-            }
-        }
-        // SAFETY: malloc takes a number.
-        unsafe { libc::malloc(bytes) }
-    }
-
-    /// Frees a block like free(3), or caches it if reuse is on and its size fits.
-    ///
-    /// # Safety
-    /// The block is from malloc(3), and is not used afterwards.
-    #[inline(never)]
-    unsafe fn give(&self, mut block: *mut c_void) {
-        // SAFETY: the caller's promise.
-        if GUARD_COUNT.load(SeqCst) > 0
-            && CACHED_SIZES.contains(&unsafe { libc::malloc_usable_size(block) })
-        {
-            // Put the block first, and shift the others up to the first empty slot. If there is no
-            // empty slot, the oldest block drops out and is freed.
-            for slot in &CACHED_BLOCKS {
-                block = slot.swap(block, SeqCst);
-                if block.is_null() {
-                    break;
-                }
-            }
-            self.empty_cache_if_off();
-        }
-        // SAFETY: it is the caller's block, or has come out of `CACHED_BLOCKS`.
-        unsafe { libc::free(block) }
-    }
-
-    /// Empties the cache if no [`BlockReuse`] exists. This also runs after each addition to the
-    /// cache, because the last guard may have been dropped meanwhile.
-    fn empty_cache_if_off(&self) {
-        if GUARD_COUNT.load(SeqCst) == 0 {
-            free_kept_blocks();
+                moved
+            },
         }
     }
 }
 
-/// Frees all cached blocks.
-pub(super) fn free_kept_blocks() {
-    for slot in &CACHED_BLOCKS {
-        // SAFETY: the block comes out of `CACHED_BLOCKS`.
-        unsafe { libc::free(slot.swap(null_mut(), SeqCst)) };
+/// Maps and unmaps the heap's segments for dlmalloc.
+struct Segments {
+    may_grow: bool,
+    /// How many segments were mapped so far.
+    count: Cell<u32>,
+}
+
+// SAFETY: each segment is a new mapping of the requested size, which is filled with zeros.
+unsafe impl dlmalloc::Allocator for Segments {
+    fn alloc(&self, bytes: usize) -> (*mut u8, usize, u32) {
+        const REFUSED: (*mut u8, usize, u32) = (null_mut(), 0, 0);
+        if !self.may_grow {
+            return REFUSED;
+        }
+        let access = libc::PROT_READ | libc::PROT_WRITE;
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
+        // SAFETY: the kernel chooses an unused address.
+        let segment = unsafe { libc::mmap(null_mut(), bytes, access, flags, -1, 0) };
+        if segment == libc::MAP_FAILED {
+            return REFUSED;
+        }
+        // dlmalloc joins adjacent segments that have the same tag, and can then unmap them only
+        // together. They must go one by one, because a script's limit counts its address space.
+        // The tag's lowest bit would forbid unmapping.
+        self.count.set(self.count.get().wrapping_add(1));
+        (segment.cast(), bytes, self.count.get() << 1)
+    }
+
+    fn remap(&self, _: *mut u8, _: usize, _: usize, _: bool) -> *mut u8 {
+        null_mut()
+    }
+
+    fn free_part(&self, _: *mut u8, _: usize, _: usize) -> bool {
+        false
+    }
+
+    fn free(&self, segment: *mut u8, bytes: usize) -> bool {
+        // SAFETY: dlmalloc passes a segment from `alloc` in which no block is in use.
+        unsafe { libc::munmap(segment.cast(), bytes) == 0 }
+    }
+
+    fn can_release_part(&self, _: u32) -> bool {
+        true
+    }
+
+    fn allocates_zeros(&self) -> bool {
+        true
+    }
+
+    fn page_size(&self) -> usize {
+        page_size()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::{slice, sync::Mutex, thread};
+    use std::{collections::BTreeSet, slice, thread};
 
-    /// The tests share `CACHED_BLOCKS` and `GUARD_COUNT`.
-    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-
-    #[test]
-    fn threads_never_get_the_same_block() {
-        let _alone = ONE_AT_A_TIME.lock();
-        thread::scope(|scope| {
-            for mark in 1..=8 {
-                scope.spawn(move || fill_and_check_blocks(mark));
-            }
-        });
+    /// A block of `allocator` that is filled with `mark`.
+    struct Block<'a> {
+        allocator: &'a Allocator,
+        start: *mut u8,
+        layout: Layout,
+        mark: u8,
     }
 
-    /// Fills blocks of many sizes with `mark`, and checks that no other thread writes to them.
-    fn fill_and_check_blocks(mark: u8) {
-        let expected = vec![mark; 80_000];
-        for round in 0..2_000 {
-            // Users come and go, so the kept blocks are also freed while other threads take them.
-            let _reuse = (round % 4 == 0).then(BlockReuse::begin);
-            let bytes = 15_000 + (round * 7_919 * usize::from(mark)) % 65_000;
-            let layout = Layout::array::<u8>(bytes).expect("it is small");
+    impl Block<'_> {
+        fn new(allocator: &Allocator, bytes: usize, align: usize, mark: u8) -> Block<'_> {
+            let layout = Layout::from_size_align(bytes, align).unwrap();
+            // SAFETY: the size is not zero.
+            let start = unsafe { allocator.alloc_zeroed(layout) };
+            let mut block = Block { allocator, start, layout, mark };
+            assert!(block.bytes() == vec![0; bytes]);
+            block.bytes().fill(mark);
+            block
+        }
 
-            // SAFETY: the block has `bytes` bytes, is written before it is read, and is freed once.
-            unsafe {
-                let block = ALLOCATOR.alloc(layout);
-                assert!(libc::malloc_usable_size(block.cast()) >= bytes);
-                block.write_bytes(mark, bytes);
-                if round % 8 == 0 {
-                    thread::yield_now();
+        fn bytes(&mut self) -> &mut [u8] {
+            assert!(!self.start.is_null() && self.start.addr().is_multiple_of(self.layout.align()));
+            // SAFETY: the block has this size, and belongs to `self`.
+            unsafe { slice::from_raw_parts_mut(self.start, self.layout.size()) }
+        }
+
+        fn resize(&mut self, bytes: usize) {
+            let (kept, mark) = (self.layout.size().min(bytes), self.mark);
+            // SAFETY: the block is from this allocator, with this layout.
+            self.start = unsafe { self.allocator.realloc(self.start, self.layout, bytes) };
+            self.layout = Layout::from_size_align(bytes, self.layout.align()).unwrap();
+            self.bytes()[kept..].fill(mark);
+        }
+    }
+
+    impl Drop for Block<'_> {
+        fn drop(&mut self) {
+            let expected = vec![self.mark; self.layout.size()];
+            assert!(self.bytes() == expected);
+            // SAFETY: the block is from this allocator, with this layout.
+            unsafe { self.allocator.dealloc(self.start, self.layout) };
+        }
+    }
+
+    #[test]
+    fn blocks_keep_their_content_while_threads_resize_them_and_release_free_pages() {
+        let allocator = &Allocator::new();
+        let work = |mark: u8| {
+            let sizes = [1, 24, 700, 4096, 9_000, 70_000, LARGE_BYTES - 1, LARGE_BYTES, 300_000];
+            let size = |number: usize| sizes[number * usize::from(mark) % 97 % sizes.len()];
+            let mut blocks = Vec::new();
+            for round in 0..500 {
+                blocks.push(Block::new(allocator, size(round), 1 << (round % 13), mark));
+                let other = round * 7 % blocks.len();
+                blocks[other].resize(size(round + 5));
+                if blocks.len() > 30 {
+                    blocks.swap_remove(other);
                 }
-                assert!(slice::from_raw_parts(block, bytes) == &expected[..bytes]);
-                ALLOCATOR.dealloc(block, layout);
+                if round % 16 == 0 {
+                    allocator.release_free_pages();
+                }
             }
-        }
+        };
+        thread::scope(|scope| (1..=4).for_each(|mark| _ = scope.spawn(move || work(mark))));
     }
 
     #[test]
-    fn a_reused_block_is_cleared_or_gets_the_content_of_a_growing_one() {
-        let _alone = ONE_AT_A_TIME.lock();
-        let _reuse = BlockReuse::begin();
-        let [small, large] = [64, 65_536].map(|bytes| Layout::array::<u8>(bytes).expect("it fits"));
-        // SAFETY: each block is used within its size, is written before it is read, and is freed once.
-        unsafe {
-            for mark in 1..=2 {
-                let block = ALLOCATOR.alloc(small);
-                block.write_bytes(mark, small.size());
-                let grown = ALLOCATOR.realloc(block, small, large.size());
-                assert_eq!(slice::from_raw_parts(grown, small.size()), [mark; 64]);
-                grown.write_bytes(9, large.size());
-                ALLOCATOR.dealloc(grown, large);
-            }
-            let cleared = ALLOCATOR.alloc_zeroed(large);
-            assert!(slice::from_raw_parts(cleared, large.size()).iter().all(|byte| *byte == 0));
-            ALLOCATOR.dealloc(cleared, large);
-        }
+    fn free_pages_between_blocks_in_use_go_back_to_the_kernel() {
+        let (allocator, page) = (&Allocator::new(), page_size());
+        let count = 4096 * page / 512;
+        let mut blocks = Vec::from_iter((0..count).map(|_| Block::new(allocator, 500, 8, 1)));
+        let pages = BTreeSet::from_iter(blocks.iter().map(|it| it.start.addr() / page * page));
+        let is_resident = |address: &&usize| {
+            let mut state = 0;
+            // SAFETY: the call writes one byte for the one page.
+            let result = unsafe { libc::mincore(**address as *mut _, page, &raw mut state) };
+            result == 0 && state & 1 == 1
+        };
+
+        // Keep one block for each 128 KiB, so that no segment is entirely free.
+        let mut number = 0_usize;
+        blocks.retain(|_| {
+            number += 1;
+            number.is_multiple_of(LARGE_BYTES / 512)
+        });
+        allocator.release_free_pages();
+        let resident = pages.iter().filter(is_resident).count();
+        assert!((blocks.len()..=blocks.len() * 5).contains(&resident), "{resident} pages");
     }
 
-    // On musl, the allocations of other tests would pass through `CACHED_BLOCKS` too.
-    #[cfg(not(target_env = "musl"))]
     #[test]
-    fn a_block_is_used_again_if_it_fits_and_none_outlasts_the_last_user() {
-        let _alone = ONE_AT_A_TIME.lock();
-        let kept = || CACHED_BLOCKS.iter().filter(|place| !place.load(SeqCst).is_null()).count();
-        // SAFETY: each block is from `take`, and is given back once.
-        let give = |block| unsafe { ALLOCATOR.give(block) };
-        let (first, second) = (BlockReuse::begin(), BlockReuse::begin());
-        let block = ALLOCATOR.take(40_000);
-        give(block);
-        let others = [100, 17_000, 60_000, 100_000].map(|bytes| ALLOCATOR.take(bytes));
-        assert!(!others.contains(&block));
-        assert_eq!(ALLOCATOR.take(39_000), block);
-        others.into_iter().for_each(give);
-        drop(first);
-        assert_eq!(kept(), 2);
-        drop(second);
-        assert_eq!(kept(), 0);
-        give(block);
-        assert_eq!(kept(), 0);
+    fn segments_are_unmapped_although_an_earlier_and_a_later_block_are_in_use() {
+        let allocator = &Allocator::new();
+        let mut blocks = Vec::from_iter((0..4096).map(|_| Block::new(allocator, 1000, 8, 1)));
+        let mapped = allocator.heap().allocator().count.get();
+        blocks.drain(1..4095);
+        allocator.release_free_pages();
+        blocks.extend((0..4094).map(|_| Block::new(allocator, 1000, 8, 2)));
+        let mapped_again = allocator.heap().allocator().count.get() - mapped;
+        assert!(mapped_again >= mapped - 3, "{mapped_again} of {mapped}");
     }
 }

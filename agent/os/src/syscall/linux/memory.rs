@@ -1,7 +1,7 @@
 //! Low memory use is one of Disco's goals. The functions in this file avoid unnecessary allocations
 //! and return unused pages to the kernel.
 
-use super::{allocator::free_kept_blocks, check};
+use super::{allocator::release_free_pages, check};
 use crate::mappings;
 use std::{io, ops::Range, sync::Once, time::Duration};
 
@@ -34,10 +34,9 @@ pub(super) fn set_huge_pages(allowed: bool) {
     unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, disable, none, none, none) };
 }
 
-/// Returns the allocator's free pages to the kernel. Useful after a burst of work. musl does that
-/// by itself, so there this only frees the blocks that `BlockReuse` has cached.
-pub fn trim_allocator() {
-    free_kept_blocks();
+/// Returns the allocator's free pages to the kernel.
+fn trim_allocator() {
+    release_free_pages();
     #[cfg(target_env = "gnu")]
     // SAFETY: malloc_trim only touches the allocator's own free memory, under its own locks.
     unsafe {
@@ -76,7 +75,7 @@ pub fn release_stack() -> io::Result<()> {
 }
 
 /// Releases memory that this process does not need while it waits: the allocator's free memory, and
-/// the mapped pages of its code.
+/// the mapped pages of its code. A lasting process must call this after each burst of work.
 pub fn give_back_memory() {
     trim_allocator();
     if let Err(error) = release_code_pages() {
@@ -103,7 +102,7 @@ pub const CODE_KEPT: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// `/proc/self/smaps` cannot be read, or madvise(2) failed.
-pub fn release_code_pages() -> io::Result<()> {
+pub(super) fn release_code_pages() -> io::Result<()> {
     static CUT: Once = Once::new();
     if cfg!(all(debug_assertions, not(test))) {
         return Ok(());
@@ -125,7 +124,7 @@ fn cut(range: &Range<usize>) {
 
 /// Returns the page size from libc. rustix would ask the kernel, which a confined process may not
 /// do.
-fn page_size() -> usize {
+pub(super) fn page_size() -> usize {
     // SAFETY: sysconf takes a number and returns one.
     usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).expect("each system has pages")
 }

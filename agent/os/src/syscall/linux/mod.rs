@@ -17,7 +17,6 @@ mod watchdog;
 mod writeback;
 mod xfs;
 
-pub use allocator::BlockReuse;
 pub use containers::{
     avoid_gateways, become_program, limit_unsent, new_cgroup_namespace, own_program,
     prefer_second_listener, restrict_mounts, set_defaults, socket_option,
@@ -30,9 +29,7 @@ pub use fork_exec::{
 };
 pub use init::become_init;
 pub use loop_device::{bind_loop_device, file_of_loop_device, free_loop_device};
-pub use memory::{
-    CODE_KEPT, give_back_memory, release_code_pages, release_stack, trim_allocator, tune_memory,
-};
+pub use memory::{CODE_KEPT, give_back_memory, release_stack, tune_memory};
 pub use namespaces::{leave_namespaces, new_network_namespace};
 pub(crate) use namespaces::{new_user_namespace, owner_of};
 pub use network::{

@@ -212,7 +212,7 @@ mod tests {
         assert_eq!(io::read_to_string(&visitor)?, "hello");
         UnixStream::pair()?;
         file.metadata()?;
-        crate::syscall::release_code_pages()?;
+        super::super::memory::release_code_pages()?;
 
         // SAFETY: a new mapping at an address of the kernel's choice, which nothing uses.
         let code = unsafe {

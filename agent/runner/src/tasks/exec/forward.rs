@@ -30,8 +30,7 @@ pub(super) async fn forward_input(
     stdin: &mut Option<Async<File>>,
     on_end: impl Fn(),
 ) -> io::Result<()> {
-    let mut buffer = frame::Buffer::default();
-    while let Some(message) = buffer.receive::<ExecInput>(&mut stream).await? {
+    while let Some(message) = frame::receive::<ExecInput>(&mut stream).await? {
         let Some(open_stdin) = stdin else { continue };
         match message {
             // Ignore a write error, because a program may close its input without reading

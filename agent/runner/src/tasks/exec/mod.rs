@@ -734,7 +734,6 @@ async fn send_queued_output(
     target: &ExecTarget,
     logged_as: Option<&str>,
 ) -> io::Result<()> {
-    let mut buffer = frame::Buffer::default();
     let mut stderr_tail = Vec::new();
     while let Ok(output) = queued.recv().await {
         match (&output, logged_as) {
@@ -749,7 +748,7 @@ async fn send_queued_output(
             }
             _ => {}
         }
-        buffer.send(&mut stream, &output).await?;
+        frame::send(&mut stream, &output).await?;
     }
     Ok(())
 }

@@ -6,7 +6,6 @@ use super::{
 };
 use crate::drivers::{api::Api, peers::keeping};
 use disco_model::query::Principal;
-use disco_os::syscall::BlockReuse;
 use futures_lite::{AsyncReadExt, AsyncWriteExt, Stream, StreamExt, stream};
 use proto::{
     v1,
@@ -99,7 +98,6 @@ struct Reading {
     writing: smol::Task<()>,
     has_ended: bool,
     _permit: SemaphoreGuardArc,
-    _reuse: BlockReuse,
 }
 
 /// Connects to the port of a task on this node, as `start` names it. Writes `input` to the
@@ -142,8 +140,7 @@ async fn connect(
         let _ = write_half.get_ref().shutdown(Shutdown::Both);
     });
 
-    let reading =
-        Reading { task, writing, has_ended: false, _permit: permit, _reuse: BlockReuse::begin() };
+    let reading = Reading { task, writing, has_ended: false, _permit: permit };
     Ok(Box::pin(stream::unfold(reading, |mut reading| async move {
         if reading.has_ended {
             // The user may still send data. Ending this stream would cancel `writing`, so wait
