@@ -208,7 +208,7 @@ RULES: dict[str, dict[str, Rule]] = {
         '"Statement"': Rule(why="the test cloud enforces it for the blocks above", equals="scripts/cloud/policy.json"),
     },
     "docs/reference/backups.md": {
-        "$ disco volume backup": Rule(given=DB, before="""disco exec db -- sh -c 'echo kept >/var/lib/postgresql/data/row'
+        "$ disco volume backup data": Rule(given=DB, before="""disco exec db -- sh -c 'echo kept >/var/lib/postgresql/data/row'
             if disco volume ls | grep '^data  *n3'; then disco volume move data n2 --yes; fi"""),
         "pg_dumpall": Rule(beside=DB, swap={"pg_dumpall": "echo"}),
         "s3://my-bucket/disco\"": Rule(beside=DB, bucket=True, swap={"https://s3.example.com": S3}),
@@ -312,6 +312,7 @@ RULES: dict[str, dict[str, Rule]] = {
             echo "export const root = \\`$(openssl x509 -in ../site.pem)\\`;" >root.js"""),
         "auth:": Rule(beside='cluster.service("login", { image: "login", ports: [9091] });'),
     },
+    "docs/reference/restoring.md": {"take-over": Rule("elsewhere", "fleet")},
     "docs/reference/scripting.md": {
         "function bootstrap": Rule(before="disco destroy --yes", then="disco bootstrap --yes"),
         "cluster.stack": Rule(files=COMPOSE, head='import app from "./compose.yaml";'),
@@ -330,6 +331,7 @@ RULES: dict[str, dict[str, Rule]] = {
         "volume move": Rule(before="disco volume ls | grep '^data  *n2' || disco volume move data n2 --yes", then=HAS_ROW),
         "nfs:": Rule("planned", "needs a kernel with NFS; the test program `machine` boots one, and mounts such shares"),
         "notes/deleted": Rule("elsewhere", "folders"),
+        "volume accept": Rule("elsewhere", "trouble"),
         "./site": Rule(files={"site/index.html": "", "nginx.conf": "", "data/seed": ""}),
     },
     "docs/reference/monitoring.md": {
