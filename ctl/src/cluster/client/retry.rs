@@ -10,7 +10,7 @@ use proto::{
     with_timeout,
 };
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     future::Future,
     time::{Duration, Instant},
 };
@@ -65,9 +65,11 @@ impl Client {
                         return Err(refused(&status));
                     }
                     Some(Err(status)) => {
-                        state.has_quick_reply |= TransportError::of(&status).is_none()
-                            && began.elapsed() < slow_nodes::TIMED_OUT_AFTER;
                         self.record_failure(&mut round, address, &status);
+                        if TransportError::of(&status).is_none() {
+                            state.has_quick_reply |= began.elapsed() < slow_nodes::TIMED_OUT_AFTER;
+                            state.last_replies.insert(address.clone(), status);
+                        }
                     }
                     // Do not repeat a slow request, because the node may have carried it out.
                     None if attempt_timeout > ATTEMPT_TIMEOUT => {
@@ -75,7 +77,13 @@ impl Client {
                     }
                     None => {
                         round.has_reached_node = true;
-                        round.failures.push((address.clone(), "no answer in time".to_owned()));
+                        // The last attempt gets only the time that is left, which may be less than
+                        // a round trip. The node's previous reply then says more than its silence.
+                        let reason = match state.last_replies.remove(address) {
+                            Some(reply) if limit < attempt_timeout => reply.message().to_owned(),
+                            _ => "no answer in time".to_owned(),
+                        };
+                        round.failures.push((address.clone(), reason));
                     }
                 }
             }
@@ -202,6 +210,8 @@ struct RetryState {
     timed_out: BTreeSet<usize>,
     /// Whether a node has promptly replied with a temporary error, such as "no leader".
     has_quick_reply: bool,
+    /// For each address, the temporary error with which its node has last replied.
+    last_replies: BTreeMap<String, Status>,
     has_asked_seeds: bool,
 }
 
@@ -211,6 +221,7 @@ impl RetryState {
             started: Instant::now(),
             timed_out: BTreeSet::new(),
             has_quick_reply: false,
+            last_replies: BTreeMap::new(),
             has_asked_seeds: false,
         }
     }

@@ -30,6 +30,8 @@ pub struct FalseNode {
     pub status: Arc<Mutex<Option<v1::Status>>>,
     /// How many further reads get no answer.
     pub busy_reads: Arc<Mutex<u32>>,
+    /// Whether the reads after those hang.
+    hangs: Arc<Mutex<bool>>,
     /// The log indexes of the next answers to reads.
     pub read_indexes: Arc<Mutex<VecDeque<u64>>>,
     /// For each watch stream, the statuses that it sends, in order. After a `None`, the stream
@@ -68,6 +70,10 @@ impl Disco for FalseNode {
         if let left @ 1.. = &mut *self.busy_reads.lock().unwrap() {
             *left -= 1;
             return Err(Status::unavailable("busy"));
+        }
+        let hangs = *self.hangs.lock().unwrap();
+        if hangs {
+            return std::future::pending().await;
         }
         let index = self.read_indexes.lock().unwrap().pop_front().unwrap_or(1);
         let reply = status_reply(self.status.lock().unwrap().clone());
@@ -538,6 +544,21 @@ fn if_no_node_answers_the_error_names_every_address_and_reason() {
                  name the control.sock of a running discod; most commands need a manager\n"
             )
         );
+    });
+}
+
+#[test]
+fn a_last_attempt_that_has_too_little_time_does_not_hide_the_nodes_reply() {
+    with_node(vec![], async |client, node| {
+        *node.busy_reads.lock().unwrap() = 1;
+        *node.hangs.lock().unwrap() = true;
+        client.set_time_limits(TimeLimits {
+            if_reachable: Duration::from_secs(2),
+            if_unreachable: Duration::ZERO,
+        });
+        let error = client.status(false).await.expect_err("the node has no status");
+        let text = error.failure("cannot show the status").in_one_line();
+        assert!(text.contains("live.sock: busy"), "{text}");
     });
 }
 
