@@ -51,6 +51,7 @@ use super::{
         mirror::{MirrorAnswer, MirrorOrder, MirrorSupport},
     },
 };
+use crate::base::cow_arc::CowArc;
 use alloc::{boxed::Box, collections::BTreeMap, string::String, sync::Arc, vec::Vec};
 use core::net::IpAddr;
 use minicbor::{Decode, Encode};
@@ -550,7 +551,7 @@ pub enum Effect {
     /// A call for the runtime.
     Task(TaskCall),
     /// The connections that this node must forward for its tasks. Replaces the previous table.
-    Links(LinkTable),
+    Links(CowArc<LinkTable>),
     /// The states of this node's tasks with `sleep`. Sent after each change.
     SleepStatus(SleepStatus),
     /// The logs that this node must send under its name `node`. Replaces the previous orders.

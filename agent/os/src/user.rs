@@ -233,7 +233,7 @@ mod tests {
                 service: "web".into(),
                 version: 1,
                 should_run: true,
-                spec,
+                spec: spec.into(),
                 user,
                 ..TaskOrder::default()
             }

@@ -6,10 +6,13 @@ use super::{
     setup::context::RunnerContext, task_logs::packets::LostOutput, tasks::exec::ExecTarget,
 };
 use async_channel::{Receiver, Sender};
-use disco_model::services::{
-    container::ImageConfig,
-    runner::{NodeInfo, Reply},
-    task::{TaskCall, TaskEvent, TaskNumber},
+use disco_model::{
+    base::cow_arc::CowArc,
+    services::{
+        container::ImageConfig,
+        runner::{NodeInfo, Reply},
+        task::{TaskCall, TaskEvent, TaskNumber},
+    },
 };
 use disco_os::syscall;
 use futures_lite::FutureExt;
@@ -65,9 +68,9 @@ pub(crate) enum Message {
         task: TaskNumber,
         answer: Sender<Option<TaskFile>>,
     },
-    /// Asks for the records of the running tasks.
+    /// Asks for the records of the running tasks (`RunningTask::record`).
     ListRunningTasks {
-        answer: Sender<Vec<TaskFile>>,
+        answer: Sender<Vec<CowArc<TaskFile>>>,
     },
     /// Pauses or resumes the tasks that use this volume, so that it can be copied. The answer is
     /// whether all of the tasks were paused.

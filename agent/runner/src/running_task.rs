@@ -10,6 +10,7 @@ use super::{
 };
 use async_channel::Sender;
 use disco_model::{
+    base::cow_arc::CowArc,
     network::table::NetworkAttachment,
     services::task::{TaskEvent, TaskNumber},
 };
@@ -24,6 +25,9 @@ pub(super) enum WithoutHealthCheck {
 }
 
 pub(super) struct RunningTask {
+    /// The record with which this runner has started or found the task, shared with its watcher.
+    /// Only the record on disk shows a later stop or exit.
+    pub record: CowArc<TaskFile>,
     pub ports: BTreeMap<u16, u16>,
     /// The TCP ports on which the task listens in its own network, once they are known.
     pub listening: Option<Vec<u16>>,
@@ -36,8 +40,8 @@ pub(super) struct RunningTask {
     pub cgroup: Option<String>,
     pub stop: Sender<StopRequest>,
     /// A message on this channel reports that the task's links (its connections to other services)
-    /// are open. The task's program waits for that message before it starts.
-    pub network_ready: Sender<()>,
+    /// are open. The task's program waits for that message before it starts. `None`: it was sent.
+    network_ready: Option<Sender<()>>,
     /// `None`: the task has no health check.
     pub checks: Option<Checks>,
     /// Carries out the last `TaskCall::Probe`. Dropping it closes its connections.
@@ -75,13 +79,14 @@ impl RunningTask {
     /// `reserved` keeps its ports on the node bound. `has_begun` says whether its program has
     /// started already.
     pub(crate) fn new(
-        task: &TaskFile,
+        task: &CowArc<TaskFile>,
         stop: Sender<StopRequest>,
         network_ready: Sender<()>,
         reserved: ReservedPorts,
         has_begun: bool,
     ) -> RunningTask {
         RunningTask {
+            record: task.clone(),
             network_owner: network_owner_of(task),
             network_attachment: task.attachment(),
             ports: task.ports.clone(),
@@ -91,7 +96,7 @@ impl RunningTask {
             pid: task.pid,
             cgroup: task.cgroup.clone(),
             stop,
-            network_ready,
+            network_ready: Some(network_ready),
             checks: None,
             probe: None,
             first_start: None,
@@ -175,9 +180,11 @@ impl RunningTask {
     }
 
     /// Lets the task's program start. Normally called when the task's links are open.
-    pub(crate) fn let_program_start(&self) {
-        // If the channel is full or closed, the message was already sent or is no longer needed.
-        let _ = self.network_ready.try_send(());
+    pub(crate) fn let_program_start(&mut self) {
+        if let Some(network_ready) = self.network_ready.take() {
+            // If the channel is closed, the message is no longer needed.
+            let _ = network_ready.try_send(());
+        }
     }
 
     /// Pauses (`on`) or resumes the task at the daemon's request. While one of the task's volumes
@@ -225,7 +232,7 @@ impl RunningTask {
 /// Pauses the `tasks` that use `volume`, so that a backup can read files that do not change.
 /// Returns whether all of their processes have stopped.
 pub(super) async fn pause_for_backup(
-    tasks: &mut BTreeMap<TaskNumber, RunningTask>,
+    tasks: &mut BTreeMap<TaskNumber, Box<RunningTask>>,
     volume: u64,
 ) -> bool {
     let mut have_all_stopped = true;
@@ -248,7 +255,7 @@ pub(super) async fn pause_for_backup(
 /// Resumes the `tasks` that use `volume`, after a backup has read its files. Returns whether all of
 /// them had been paused for the backup, and could be resumed.
 pub(super) async fn resume_after_backup(
-    tasks: &mut BTreeMap<TaskNumber, RunningTask>,
+    tasks: &mut BTreeMap<TaskNumber, Box<RunningTask>>,
     volume: u64,
 ) -> bool {
     let mut is_success = true;

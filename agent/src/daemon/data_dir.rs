@@ -12,6 +12,7 @@ use disco_model::{
     base::{
         codec,
         codec::DecodeError,
+        cow_arc::CowArc,
         ids::{ClusterId, NodeId},
     },
     network::link::LinkTable,
@@ -79,7 +80,7 @@ struct Assignment {
     sealed: Option<Vec<u8>>,
     #[n(5)]
     #[cbor(default)]
-    links: Box<LinkTable>,
+    links: CowArc<LinkTable>,
     /// `NodeOrders::ingress`, encrypted. Do not use the field number 6, because `NodeOrders` uses
     /// it for the unencrypted `ingress`.
     #[cbor(n(7), with = "minicbor::bytes")]

@@ -7,6 +7,7 @@ use crate::v1;
 use disco_model::{
     base::{
         codec,
+        cow_arc::CowArc,
         ids::{ClusterId, MemberId, NodeId},
     },
     cluster::{
@@ -813,7 +814,7 @@ fn copy_progress(
 /// has the state and address of each node.
 fn task(
     record: TaskRecord,
-    specs: &BTreeMap<u64, Box<ServiceSpec>>,
+    specs: &BTreeMap<u64, CowArc<ServiceSpec>>,
     node_info: &BTreeMap<NodeId, (NodeState, String)>,
 ) -> v1::Task {
     let is_asleep =

@@ -3,6 +3,7 @@
 pub mod address_range;
 pub mod codec;
 pub mod codes;
+pub mod cow_arc;
 pub mod digest;
 pub mod duration;
 pub mod error_chain;

@@ -934,15 +934,6 @@ impl ServiceSpec {
         if let Replicas::Range(range) = self.replicas { Some(range) } else { None }
     }
 
-    /// Returns the spec for a task's order, with a count in place of a range of replicas. An older
-    /// runner cannot read a range, and a node needs to know only that there may be several tasks.
-    pub fn without_range(self) -> ServiceSpec {
-        ServiceSpec {
-            replicas: self.replica_range().map_or(self.replicas, |_| Replicas::Count(2)),
-            ..self
-        }
-    }
-
     /// Checks that autoscaling (`replicas: { min, max }`) is configured in a way that can work, and
     /// fits the service's other options. A service without a range always passes.
     ///

@@ -11,6 +11,7 @@ use super::{
     task_report::WithheldFiles,
 };
 use crate::{
+    base::cow_arc::CowArc,
     base::ids::{NodeId, TaskNumber},
     volumes::update_copy::{UpdateBackup, UpdateBackupStep, UpdateBackups},
 };
@@ -30,7 +31,7 @@ pub struct ServiceRecord {
     /// completely, the version that `rollback` restores, and the versions of existing tasks. The
     /// specs are boxed, because a map with one entry allocates space for eleven.
     #[n(2)]
-    pub specs: BTreeMap<u64, Box<ServiceSpec>>,
+    pub specs: BTreeMap<u64, CowArc<ServiceSpec>>,
     /// The number of replicas that an administrator or a script has set. It overrides the declared
     /// number until the next `disco apply`, or until the declaration in cluster.js changes.
     #[n(3)]
@@ -391,7 +392,7 @@ impl ServiceRecord {
 
     /// The spec of `last_completed`.
     pub fn completed_spec(&self) -> Option<&ServiceSpec> {
-        self.specs.get(&self.last_completed?).map(Box::as_ref)
+        self.specs.get(&self.last_completed?).map(CowArc::as_ref)
     }
 
     /// Whether the service has ever been ready with its current spec.

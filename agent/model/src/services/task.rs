@@ -7,6 +7,7 @@ use super::{
 };
 use crate::{
     base::{
+        cow_arc::CowArc,
         ids::NodeId,
         secret::{NodeSecrets, SecretValue, TaskSecrets},
     },
@@ -226,7 +227,7 @@ pub struct TaskOrder {
     #[n(3)]
     pub should_run: bool,
     #[n(4)]
-    pub spec: ServiceSpec,
+    pub spec: CowArc<ServiceSpec>,
     /// If set, the task is wanted but must not run now, because too few nodes are alive.
     #[n(5)]
     pub hold: Option<TaskHold>,
@@ -448,7 +449,7 @@ pub struct NodeOrders {
     /// The link connections that the node forwards for its tasks.
     #[n(5)]
     #[cbor(default)]
-    pub links: Box<LinkTable>,
+    pub links: CowArc<LinkTable>,
     /// The public names that the node serves. The table has keys and passwords in plain text, so
     /// the node also encrypts it on the disk.
     #[n(6)]

@@ -17,6 +17,7 @@ use crate::{
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{
+    base::cow_arc::CowArc,
     network::link::LinkTable,
     services::{
         runner::{LinkRequest, ResidentProcess},
@@ -59,8 +60,8 @@ impl Links {
 
     /// Sets the configuration of `discod links`. It is sent in the background, and the process is
     /// started if it is needed.
-    pub fn set(&self, table: LinkTable) {
-        self.supervisor.set(table);
+    pub fn set(&self, table: impl Into<CowArc<LinkTable>>) {
+        self.supervisor.set(table.into());
     }
 
     /// The daemon's data dir.
@@ -169,16 +170,16 @@ pub(crate) struct LinksSupervision {
 
 impl SupervisedProcess for LinksSupervision {
     const ROLE: ResidentProcess = ResidentProcess::Links;
-    type Table = LinkTable;
+    type Table = CowArc<LinkTable>;
 
-    fn is_empty(table: &LinkTable) -> bool {
+    fn is_empty(table: &Self::Table) -> bool {
         table.is_empty()
     }
 
     async fn configure(
         &self,
         setup: &ProcessSetup,
-        table: &LinkTable,
+        table: &Self::Table,
         stream: &Async<UnixStream>,
     ) -> io::Result<Option<Duration>> {
         send_table(setup, stream, table.clone()).await?;
@@ -200,7 +201,7 @@ impl SupervisedProcess for LinksSupervision {
 pub(crate) async fn send_table(
     setup: &ProcessSetup,
     stream: &Async<UnixStream>,
-    table: LinkTable,
+    table: CowArc<LinkTable>,
 ) -> io::Result<()> {
     frame::send(
         &mut &*stream,

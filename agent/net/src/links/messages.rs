@@ -2,7 +2,11 @@
 //! `disco_os::frame`. Also the messages between the `discod links` processes of two nodes. These
 //! travel over a reusable TLS connection that is called a carrier.
 
-use disco_model::{base::ids::NodeId, network::link::LinkTable, services::task::TaskNumber};
+use disco_model::{
+    base::{cow_arc::CowArc, ids::NodeId},
+    network::link::LinkTable,
+    services::task::TaskNumber,
+};
 use minicbor::{Decode, Encode};
 
 /// A message from the daemon. The first message of a connection says what the connection is for.
@@ -100,7 +104,7 @@ pub(crate) struct LinksSettings {
     #[n(1)]
     pub host: String,
     #[n(2)]
-    pub table: LinkTable,
+    pub table: CowArc<LinkTable>,
 }
 
 /// The type of a message on a carrier. It is sent as the first byte of the TLS record.

@@ -52,7 +52,7 @@ pub fn run(
     runner: PathBuf,
 ) -> io::Result<()> {
     let empty_settings =
-        LinksSettings { node: NodeId(0), host: String::new(), table: LinkTable::default() };
+        LinksSettings { node: NodeId(0), host: String::new(), table: LinkTable::default().into() };
     let (changed, changes) = async_channel::bounded(1);
     let shared = Rc::new(LinksState::new(empty_settings, folder, runner, changed));
 

@@ -314,7 +314,7 @@ mod tests {
                 services: [("web".to_owned(), web)].into(),
                 ..NetworkTable::default()
             };
-            let table = LinkTable { network: Some(network), ..LinkTable::default() };
+            let table = LinkTable { network: Some(network), ..LinkTable::default() }.into();
             let setting = LinksSettings { node: NodeId(1), host: String::new(), table };
             let links = statistics.list(&setting, &traffic, |_| None);
             assert_eq!((links[0].opened, links[0].failing_ms.is_some()), (7, is_proxied));

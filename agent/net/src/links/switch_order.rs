@@ -136,7 +136,7 @@ mod tests {
         let setting = LinksSettings {
             node: NodeId(1),
             host: String::new(),
-            table: LinkTable { network, ..LinkTable::default() },
+            table: LinkTable { network, ..LinkTable::default() }.into(),
         };
         let port =
             PublishedPort { public: 53, target: "web".into(), port: 53, udp: true, at: None };

@@ -388,7 +388,7 @@ impl ResidentProcesses {
 
         // Make the predecessor close its ports. It handles messages in order, so its answer to any
         // later query shows that the ports are closed.
-        links::send_table(self.setup(), predecessor, links::draining_table(&table)).await?;
+        links::send_table(self.setup(), predecessor, links::draining_table(&table).into()).await?;
         ask::<Vec<links::LinkStatistics>>(predecessor, &links::Message::Statistics).await?;
 
         // The successor can now open the ports that the predecessor was occupying. Make it try: the

@@ -47,7 +47,7 @@ fn plan(
         service,
         version: 1,
         should_run: true,
-        spec,
+        spec: spec.into(),
         node_labels: [("site.rack-no".into(), "a=1".into())].into(),
         ..TaskOrder::default()
     };

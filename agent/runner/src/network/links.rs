@@ -14,6 +14,7 @@ use crate::{
 };
 use async_channel::Sender;
 use disco_model::{
+    base::cow_arc::CowArc,
     network::link::link_address,
     services::{
         runner::{LinkAnswer, LinkRequest, ResidentProcess},
@@ -155,7 +156,7 @@ fn socket_answer(socket: OwnedFd) -> AnswerWithSocket {
     (LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket))
 }
 
-async fn running_tasks(messages: &Sender<Message>) -> Vec<TaskFile> {
+async fn running_tasks(messages: &Sender<Message>) -> Vec<CowArc<TaskFile>> {
     let (answer, tasks) = async_channel::bounded(1);
     let _ = messages.send(Message::ListRunningTasks { answer }).await;
     tasks.recv().await.unwrap_or_default()
@@ -171,7 +172,7 @@ async fn find_port_holder(
 ) -> io::Result<AnswerWithSocket> {
     let address: SocketAddr = address.parse().map_err(io::Error::other)?;
     // Look at the tasks first, so that one that ends meanwhile is not taken for another program.
-    let uses_node_port = |task: &TaskFile| {
+    let uses_node_port = |task: &CowArc<TaskFile>| {
         let has_port = task.ports.values().any(|port| *port == address.port());
         has_port && !task.order.spec.has_own_network()
     };

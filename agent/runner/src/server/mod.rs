@@ -17,7 +17,7 @@ use crate::{
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    base::{digest::Digest, ids::ClusterId},
+    base::{cow_arc::CowArc, digest::Digest, ids::ClusterId},
     services::{
         container::is_cdi_device,
         runner::{ExecOptions, NodeInfo, RenewResult, Reply, Request},
@@ -74,7 +74,7 @@ pub(super) async fn accept(listener: &Async<UnixListener>, shared: Shared) -> In
             }
         };
         if is_allowed(&stream, shared.daemon) {
-            shared.spawner.spawn(serve(connection, stream, shared.clone())).detach();
+            shared.spawner.spawn(await_request(connection, stream, shared.clone())).detach();
         }
     }
 }
@@ -86,31 +86,43 @@ fn is_allowed(stream: &Async<UnixStream>, daemon: u32) -> bool {
         .is_ok_and(|peer| [0, daemon].contains(&peer.uid.as_raw()))
 }
 
-/// Serves one connection to the runner's socket. The first request determines what the connection
+/// Waits for a connection's first request, and serves it. The daemon holds a silent connection for
+/// each task whose image it fetches, so nothing large is allocated before the request arrives.
+async fn await_request(connection: u64, stream: Async<UnixStream>, shared: Shared) {
+    let serving = match disco_os::frame::receive::<Request>(&mut &stream).await {
+        Ok(Some(request)) => Box::pin(serve(connection, stream, request, shared)),
+        Ok(None) => return,
+        Err(error) => return log_broken_connection(&error),
+    };
+    serving.await
+}
+
+/// Serves one connection to the runner's socket. The first `request` determines what the connection
 /// is used for: `Hello` opens the daemon's lasting connection for task calls, and the others each
 /// begin one job.
 ///
 /// The supervisor gets a message before and after each long job, so that the runner does not exit
 /// or replace its binary meanwhile.
-async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
+///
+/// A future is as large as its largest branch, and hundreds of small requests can arrive together.
+/// So the large branches are boxed.
+async fn serve(connection: u64, stream: Async<UnixStream>, request: Request, shared: Shared) {
     let Shared { daemon, layers, switch, guard, lease, spawner, messages } = shared;
     let stream = Arc::new(stream);
-    let request = match disco_os::frame::receive::<Request>(&mut &*stream).await {
-        Ok(Some(request)) => request,
-        Ok(None) => return,
-        Err(error) => return log_broken_connection(&error),
-    };
     let result = match request {
         Request::Hello(node) => {
-            serve_task_calls(connection, node, stream, &lease, spawner, messages).await
+            Box::pin(serve_task_calls(connection, node, stream, &lease, spawner, messages)).await
         }
-        Request::Exec(order) => serve_exec(&stream, order, ExecOptions::default(), &messages).await,
+        Request::Exec(order) => {
+            Box::pin(serve_exec(&stream, order, ExecOptions::default(), &messages)).await
+        }
         Request::ExecAs { order, user } => {
             let options = ExecOptions { user: Some(user), is_detached: false };
-            serve_exec(&stream, order, options, &messages).await
+            Box::pin(serve_exec(&stream, order, options, &messages)).await
         }
         Request::ExecDetached { order, user } => {
-            serve_exec(&stream, order, ExecOptions { user, is_detached: true }, &messages).await
+            Box::pin(serve_exec(&stream, order, ExecOptions { user, is_detached: true }, &messages))
+                .await
         }
         Request::Usage => {
             send_result_of(&stream, running_tasks(&messages).await, tasks::usage::of_tasks).await
@@ -136,7 +148,7 @@ async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
         Request::IsFilled(path) => send_whether_path_has_data(&stream, path).await,
         Request::Layer { digest, bytes, below } => {
             let _ = messages.send(Message::JobStarted).await;
-            let result = layers::unpack(&layers, &stream, bytes, digest, &below).await;
+            let result = Box::pin(layers::unpack(&layers, &stream, bytes, digest, &below)).await;
             let _ = messages.send(Message::JobEnded).await;
             result
         }
@@ -148,7 +160,7 @@ async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
             serve_missing_layers(&stream, layers, wanted, keep, &messages).await
         }
         Request::Link(request) => {
-            network::links::serve(&stream, request, daemon, &switch, &messages).await
+            Box::pin(network::links::serve(&stream, request, daemon, &switch, &messages)).await
         }
         Request::Neighbours { cluster, query } => {
             let runner_folder = runner_folder_of(&layers);
@@ -161,8 +173,13 @@ async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
             let _ = messages.send(Message::JobStarted).await;
             let request =
                 volume_data::VolumeRequest { cluster, name: &name, number, work, size, device };
-            let result =
-                volume_data::serve(runner_folder_of(&layers), &stream, request, &messages).await;
+            let result = Box::pin(volume_data::serve(
+                runner_folder_of(&layers),
+                &stream,
+                request,
+                &messages,
+            ))
+            .await;
             let _ = messages.send(Message::JobEnded).await;
             result
         }
@@ -171,7 +188,8 @@ async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
             let _ = messages.send(Message::JobStarted).await;
             let runner_folder = runner_folder_of(&layers).into();
             let result =
-                volume_data::serve_mirror(runner_folder, &stream, node, folder, order).await;
+                Box::pin(volume_data::serve_mirror(runner_folder, &stream, node, folder, order))
+                    .await;
             let _ = messages.send(Message::JobEnded).await;
             result
         }
@@ -179,8 +197,8 @@ async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
             Box::pin(serve_files(&stream, (node, place, work), &messages)).await
         }
         Request::Program => send_binary_digest(&stream).await,
-        Request::Renew { program } => serve_upgrade(&stream, program, &messages).await,
-        Request::Adopt { sha256 } => renewal::start_adoption(&stream, sha256).await,
+        Request::Renew { program } => Box::pin(serve_upgrade(&stream, program, &messages)).await,
+        Request::Adopt { sha256 } => Box::pin(renewal::start_adoption(&stream, sha256)).await,
         // A task call is valid only after `Hello`.
         Request::Call { .. } => Ok(()),
     };
@@ -298,7 +316,7 @@ async fn send_result_of<T: Send + 'static, A: minicbor::Encode<()> + Send + 'sta
 }
 
 /// Asks the supervisor for the records of the running tasks.
-async fn running_tasks(messages: &Sender<Message>) -> Vec<record::TaskFile> {
+async fn running_tasks(messages: &Sender<Message>) -> Vec<CowArc<record::TaskFile>> {
     let (answer, tasks) = async_channel::bounded(1);
     let _ = messages.send(Message::ListRunningTasks { answer }).await;
     tasks.recv().await.unwrap_or_default()
@@ -393,8 +411,9 @@ async fn serve_files(
 
 /// Returns `keep` plus the layers that are in use by running tasks.
 async fn with_layers_in_use(keep: Vec<Digest>, messages: &Sender<Message>) -> BTreeSet<Digest> {
-    let images = running_tasks(messages).await.into_iter().filter_map(|task| task.image);
-    keep.into_iter().chain(images.flat_map(|image| image.layers)).collect()
+    let tasks = running_tasks(messages).await;
+    let images = tasks.iter().filter_map(|task| task.image.as_ref());
+    keep.into_iter().chain(images.flat_map(|image| image.layers.iter().copied())).collect()
 }
 
 /// Serves the daemon's main connection until it closes: announces the daemon to the supervisor,

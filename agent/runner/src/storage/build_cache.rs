@@ -4,7 +4,7 @@
 use super::paths;
 use crate::record::TaskFile;
 use disco_model::{
-    base::ids::ClusterId,
+    base::{cow_arc::CowArc, ids::ClusterId},
     projects::{
         builds::{CacheCleanup, CacheCleanupResult},
         project::ProjectName,
@@ -39,7 +39,7 @@ pub fn folder(runner: &Path, cluster: ClusterId) -> PathBuf {
 pub(crate) fn serve(
     cache: &Path,
     order: &CacheCleanup,
-    running: &[TaskFile],
+    running: &[CowArc<TaskFile>],
 ) -> CacheCleanupResult {
     // The daemon repeats its request if a deletion takes long, so allow only one at a time.
     static DELETING: Mutex<()> = Mutex::new(());

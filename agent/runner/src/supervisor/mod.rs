@@ -74,7 +74,8 @@ pub(crate) struct Supervisor {
     messages: Sender<Message>,
     daemon: Option<Daemon>,
     calls: CallQueue,
-    running: BTreeMap<TaskNumber, RunningTask>,
+    /// The tasks are boxed, because half of the slots in the map's nodes are empty.
+    running: BTreeMap<TaskNumber, Box<RunningTask>>,
     /// The number of background jobs in progress. Examples are a program of `disco exec`, a health
     /// check, a backup, the unpacking of a layer, and the setup of a task.
     background_jobs: usize,
@@ -180,7 +181,8 @@ impl Supervisor {
                     _ = answer.try_send(record.filter(|_| self.running.contains_key(&task)))
                 }
                 Message::ListRunningTasks { answer } => {
-                    _ = answer.try_send(self.read_running_records().await)
+                    let records = self.running.values().map(|task| task.record.clone());
+                    _ = answer.try_send(records.collect())
                 }
                 Message::PauseForBackup { volume, on, answer } => {
                     let is_success = if on {
@@ -354,8 +356,8 @@ impl Supervisor {
     }
 
     /// Lets the task's program start, if it is waiting for its network.
-    fn let_program_start(&self, number: TaskNumber) {
-        if let Some(running) = self.running.get(&number) {
+    fn let_program_start(&mut self, number: TaskNumber) {
+        if let Some(running) = self.running.get_mut(&number) {
             running.let_program_start();
         }
     }

@@ -19,10 +19,13 @@ use crate::{
     },
 };
 use async_channel::{Receiver, Sender};
-use disco_model::services::{
-    migration::awaits_program,
-    runner::Reply,
-    task::{TaskEvent, TaskNumber},
+use disco_model::{
+    base::cow_arc::CowArc,
+    services::{
+        migration::awaits_program,
+        runner::Reply,
+        task::{TaskEvent, TaskNumber},
+    },
 };
 use disco_os::syscall::ProcessHandle;
 use futures_lite::FutureExt;
@@ -58,6 +61,7 @@ impl Supervisor {
         is_child: bool,
         pending_setup: Option<PendingTask>,
     ) {
+        let task = CowArc::from(task);
         let (stop, stop_requests) = async_channel::bounded(4);
         let (network_ready_sender, network_ready) = async_channel::bounded(1);
         let number = task.number();
@@ -72,7 +76,7 @@ impl Supervisor {
 
         let has_begun = pending_setup.is_none();
         let running = RunningTask::new(&task, stop, network_ready_sender, reserved, has_begun);
-        self.running.insert(number, running);
+        self.running.insert(number, Box::new(running));
         // A task of `disco run` idles until the user's client connects and sends the command to
         // run. Kill it if that never happens.
         if awaits_program(&task.order.service) {
@@ -84,7 +88,7 @@ impl Supervisor {
 
         // The watcher's future lives as long as the task, and stores large values inline, often
         // several times. Box them to keep the future small.
-        let pending_setup = pending_setup.map(Box::new);
+        let pending_setup = pending_setup.map(|setup| (Box::new(setup), network_ready));
         let watched = Box::new(WatchedTask {
             task,
             tasks: self.context.tasks.clone(),
@@ -94,19 +98,18 @@ impl Supervisor {
             is_child,
             output,
         });
-        let watcher = self.watcher(watched, process, pending_setup, network_ready, workload);
+        let watcher = self.watcher(watched, process, pending_setup, workload);
         self.spawner.spawn(watcher.or(enforce_lease)).detach();
     }
 
-    /// Returns the future that accompanies a task: it finishes `pending_setup` once `network_ready`
+    /// Returns the future that accompanies a task: it finishes `pending_setup` once its channel
     /// has a message, waits until the task has ended, and reports both to the main loop. `workload`
     /// describes the task to the memory guard, which stops tasks when memory runs out.
     fn watcher(
         &self,
         watched: Box<WatchedTask>,
         process: Option<ProcessHandle>,
-        pending_setup: Option<Box<PendingTask>>,
-        network_ready: Receiver<()>,
+        pending_setup: Option<(Box<PendingTask>, Receiver<()>)>,
         workload: Box<Workload>,
     ) -> impl Future<Output = ()> + use<> {
         let task = &watched.task;
@@ -123,7 +126,7 @@ impl Supervisor {
         let on_exit = self.exit_reporter(number);
 
         async move {
-            if let Some(setup) = pending_setup {
+            if let Some((setup, network_ready)) = pending_setup {
                 let must_stop = || !watched.stop_requests.is_empty();
                 // Boxed, so that this step takes no memory for the rest of the task's life.
                 let built = Box::pin(setup.finish(network_ready, must_stop)).await;

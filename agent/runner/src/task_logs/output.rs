@@ -20,7 +20,10 @@ use disco_os::{
 };
 use futures_lite::FutureExt;
 use rustix::fs::MemfdFlags;
-use smol::Async;
+use smol::{
+    Async,
+    lock::{Semaphore, SemaphoreGuardArc},
+};
 use std::{
     collections::BTreeMap,
     io::{self, ErrorKind},
@@ -85,20 +88,20 @@ struct Pipe {
     /// Whether this pipe has been sent to the current log writer.
     is_sent_to_writer: bool,
     lost: LostOutput,
-    /// This channel closes when all output is in the log.
-    _completion: Sender<()>,
+    /// Released when all output is in the log.
+    _completion: SemaphoreGuardArc,
 }
 
 /// One task's output.
 #[derive(Debug)]
-pub(crate) struct TaskOutput(Receiver<()>);
+pub(crate) struct TaskOutput(Arc<Semaphore>);
 
 impl TaskOutput {
     /// Waits until all output is in the log, but no longer than `at_most`, because the disk may
     /// hang.
     pub(crate) async fn ended(self, at_most: Duration) {
         let all_written = async {
-            let _ = self.0.recv().await;
+            let _ = self.0.acquire().await;
         };
         let timeout = async {
             async_io::Timer::after(at_most).await;
@@ -149,8 +152,8 @@ impl LogWriterHandle {
     /// its content to the task's log until no process can write to it any more. Returns a handle
     /// with which the caller can wait for that.
     pub(crate) fn add_pipe(&self, task: &TaskOrder, reader: OwnedFd) -> TaskOutput {
-        // Nothing is sent on this channel. It closes when the pipe's entry is dropped.
-        let (completion_sender, completion) = async_channel::bounded(1);
+        // The pipe's entry holds the only permit until it is dropped. A channel would be far larger.
+        let completion = Arc::new(Semaphore::new(1));
         let pipe = Pipe {
             task: task.number,
             reader: Arc::new(reader),
@@ -158,7 +161,7 @@ impl LogWriterHandle {
             bytes_max: task.spec.log_bytes_max,
             is_sent_to_writer: false,
             lost: LostOutput::default(),
-            _completion: completion_sender,
+            _completion: completion.try_acquire_arc().expect("the semaphore is new"),
         };
         let mut pipes = self.pipes();
         pipes.last_number += 1;

@@ -5,12 +5,15 @@
 //! does not include the processor time of processes that have already ended.
 
 use crate::{cgroups::kill, record::TaskFile};
-use disco_model::services::runner::{NodeUsage, TaskUsage};
+use disco_model::{
+    base::cow_arc::CowArc,
+    services::runner::{NodeUsage, TaskUsage},
+};
 use disco_os::syscall;
 use std::{fs, path::Path};
 
 /// Measures each task's memory and its total processor time.
-pub(crate) fn of_tasks(tasks: Vec<TaskFile>) -> NodeUsage {
+pub(crate) fn of_tasks(tasks: Vec<CowArc<TaskFile>>) -> NodeUsage {
     let mut usage = Vec::with_capacity(tasks.len());
     let mut incomplete = Vec::new();
     let mut known_values = Vec::new();
@@ -18,7 +21,7 @@ pub(crate) fn of_tasks(tasks: Vec<TaskFile>) -> NodeUsage {
         let group = task.cgroup.as_deref().map(Path::new);
         let (memory, busy_us) = (group.and_then(cgroup_memory), group.and_then(cgroup_cpu_us));
         if memory.is_none() || busy_us.is_none() {
-            incomplete.push(task);
+            incomplete.push(task.as_ref());
             known_values.push((index, memory, busy_us));
         }
         let (memory, busy_us) = (memory.unwrap_or(0), busy_us.unwrap_or(0));

@@ -13,7 +13,7 @@ use crate::{
 };
 use async_channel::Receiver;
 use disco_model::{
-    base::units,
+    base::{cow_arc::CowArc, units},
     cluster::memory::KillCause,
     services::task::{ProcessExit, TaskEvent},
 };
@@ -58,7 +58,7 @@ const BLOCKING_WORK_MAX: usize = 8;
 const NO_SIGNAL_YET: i32 = 0;
 
 pub(crate) struct WatchedTask {
-    pub task: TaskFile,
+    pub task: CowArc<TaskFile>,
     pub tasks: TaskRecords,
     pub cgroups: Option<Arc<Cgroups>>,
     pub memory_guard: GuardHandle,

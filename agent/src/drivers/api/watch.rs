@@ -81,8 +81,9 @@ impl Watcher {
                 _ => return Err(wrong_reply()),
             };
             self.gap = (began.elapsed() * GAP_PER_READ).clamp(GAP_MIN, GAP_MAX);
-            let is_unchanged = self.last.as_ref().is_some_and(|last| last.result == reply.result);
-            if !is_unchanged {
+            // A status can be large, so an outdated one is freed before the new one is copied.
+            self.last.take_if(|last| last.result != reply.result);
+            if self.last.is_none() {
                 self.last = Some(reply.clone());
                 return Ok(reply);
             }

@@ -16,6 +16,7 @@ use super::inbox::ReplicaHandle;
 use async_channel::{Receiver, Sender};
 use async_io::Timer;
 use disco_model::{
+    base::cow_arc::CowArc,
     io::Input,
     network::link::LinkTable,
     services::{
@@ -64,7 +65,7 @@ struct KnownContainers {
     /// a restarted Docker may give the addresses to other containers.
     containers: Option<BTreeMap<String, Container>>,
     trouble: Option<String>,
-    table: Option<LinkTable>,
+    table: Option<CowArc<LinkTable>>,
 }
 
 impl DockerWatch {
@@ -90,7 +91,7 @@ impl DockerWatch {
 
     /// Fills in the addresses of Docker's containers in the routing `table`, and sends it to the
     /// proxy `discod links`. Sends it again whenever one of these addresses changes.
-    pub(crate) fn set_links(&self, table: LinkTable) {
+    pub(crate) fn set_links(&self, table: CowArc<LinkTable>) {
         let mut known = self.known();
         known.table = Some(table);
         self.publish(&mut known, true);
@@ -236,7 +237,9 @@ impl DockerWatch {
             error: trouble.clone(),
             containers: BTreeMap::new(),
         };
-        for (name, address) in table.iter_mut().flat_map(|table| &mut table.containers) {
+        // A mutable borrow copies the table, so take one only if there are addresses to fill in.
+        let with_containers = table.iter_mut().filter(|table| !table.containers.is_empty());
+        for (name, address) in with_containers.flat_map(|table| &mut table.containers) {
             // Without a list from Docker, the container has no address, and its state is unknown.
             let mut current_address = None;
             if let Some(listed) = containers.as_ref() {

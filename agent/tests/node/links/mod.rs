@@ -182,7 +182,7 @@ impl End {
             service,
             version: 1,
             should_run: true,
-            spec,
+            spec: spec.into(),
             ..TaskOrder::default()
         };
         self.runtime.carry_out(TaskCall::Start {

@@ -257,7 +257,7 @@ pub fn order(number: u64, command: &[&str]) -> TaskOrder {
         service: "web".into(),
         version: 1,
         should_run: true,
-        spec,
+        spec: spec.into(),
         ..TaskOrder::default()
     }
 }

@@ -605,7 +605,7 @@ pub fn order(
         service: "web".into(),
         version: 1,
         should_run: true,
-        spec,
+        spec: spec.into(),
         user: Some(70_001),
         ..TaskOrder::default()
     }

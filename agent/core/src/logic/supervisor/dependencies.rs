@@ -3,16 +3,17 @@
 //! A service's option `after` lists the services that must come up first, like Compose's
 //! `depends_on`.
 
-use crate::logic::task::{SupervisedTask, TaskPhase};
+use super::SupervisedTasks;
+use crate::logic::task::TaskPhase;
 use disco_model::services::{
     health::WaitCondition,
     task::{TaskNumber, TaskOrder},
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// Returns whether the task of `order` should delay its start for a dependency. If it started too
 /// early, it might crash repeatedly and use up its restarts. `tasks` are all tasks on this node.
-pub(super) fn must_wait(tasks: &BTreeMap<TaskNumber, SupervisedTask>, order: &TaskOrder) -> bool {
+pub(super) fn must_wait(tasks: &SupervisedTasks, order: &TaskOrder) -> bool {
     // A task cannot share the network of a task that does not run.
     if order.shares_network_with.is_some_and(|network_owner| !is_up(tasks, network_owner)) {
         return true;
@@ -36,7 +37,7 @@ pub(super) fn must_wait(tasks: &BTreeMap<TaskNumber, SupervisedTask>, order: &Ta
 /// worth waiting for. `waiter_predates_daemon` says that the waiting task was created before this
 /// daemon started.
 fn is_expected_soon(
-    tasks: &BTreeMap<TaskNumber, SupervisedTask>,
+    tasks: &SupervisedTasks,
     dependency: &str,
     condition: WaitCondition,
     waiter_predates_daemon: bool,
@@ -55,11 +56,7 @@ fn is_expected_soon(
 }
 
 /// Whether the service `from` waits for `to`, directly or through other tasks of this node.
-fn depends_transitively_on(
-    entries: &BTreeMap<TaskNumber, SupervisedTask>,
-    from: &str,
-    to: &str,
-) -> bool {
+fn depends_transitively_on(entries: &SupervisedTasks, from: &str, to: &str) -> bool {
     let mut to_visit = vec![from];
     let mut reached = BTreeSet::new();
     while let Some(service) = to_visit.pop() {
@@ -72,6 +69,6 @@ fn depends_transitively_on(
     reached.contains(to)
 }
 
-fn is_up(entries: &BTreeMap<TaskNumber, SupervisedTask>, task: TaskNumber) -> bool {
+fn is_up(entries: &SupervisedTasks, task: TaskNumber) -> bool {
     entries.get(&task).is_some_and(|entry| matches!(entry.phase, TaskPhase::Up { .. }))
 }

@@ -38,7 +38,7 @@ impl TaskSupervisor {
             let mut entry = SupervisedTask::new(order, now);
             entry.was_found_on_disk = true;
             entry.device_fingerprint = device_fingerprint;
-            self.tasks.entry(number).or_insert(entry);
+            self.tasks.entry(number).or_insert(Box::new(entry));
         }
 
         // Handle the runtime's events that had to wait until the tasks were known.

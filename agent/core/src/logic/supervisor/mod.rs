@@ -47,11 +47,14 @@ pub use super::task::{BACKOFF_MS_MAX, STEADY_AFTER_MS};
 /// How long the order for a task may take after its predecessor was forgotten.
 const SUCCESSOR_MS: u64 = 3_000;
 
+/// The tasks are boxed, because half of the slots in the map's nodes are empty.
+type SupervisedTasks = BTreeMap<TaskNumber, Box<SupervisedTask>>;
+
 #[derive(Default)]
 pub struct TaskSupervisor {
     orders: BTreeMap<TaskNumber, Arc<TaskOrder>>,
     secrets: NodeSecrets,
-    tasks: BTreeMap<TaskNumber, SupervisedTask>,
+    tasks: SupervisedTasks,
     next_images: NextImages,
     lease: HeldLease,
     demand: WakeDemand,
@@ -479,7 +482,7 @@ impl TaskSupervisor {
 
     /// Sends the secrets of each task for which the runtime has reported that it lacks them.
     fn send_secrets(&mut self, calls: &mut Vec<TaskCall>) {
-        let lacking = |(number, entry): (&TaskNumber, &mut SupervisedTask)| {
+        let lacking = |(number, entry): (&TaskNumber, &mut Box<SupervisedTask>)| {
             std::mem::take(&mut entry.lacks_secrets).then_some(*number)
         };
         let numbers: Vec<TaskNumber> = self.tasks.iter_mut().filter_map(lacking).collect();
@@ -538,7 +541,9 @@ impl TaskSupervisor {
         // and must not start again.
         for (number, order) in self.orders.iter().filter(|(_, order)| !is_finished_cron_run(order))
         {
-            self.tasks.entry(*number).or_insert_with(|| SupervisedTask::new(order.clone(), now));
+            self.tasks
+                .entry(*number)
+                .or_insert_with(|| Box::new(SupervisedTask::new(order.clone(), now)));
         }
 
         // The wait for dependencies ends at its deadline, and does not apply to a task that wakes
@@ -555,8 +560,8 @@ impl TaskSupervisor {
             // `must_wait` searches all tasks, so ask only about those that have yet to start.
             let is_waiting =
                 |task: &SupervisedTask| matches!(task.phase, TaskPhase::Waiting { .. });
-            let waits_for_dependency =
-                self.tasks.get(number).is_some_and(is_waiting) && must_wait(&self.tasks, order);
+            let waits_for_dependency = self.tasks.get(number).is_some_and(|task| is_waiting(task))
+                && must_wait(&self.tasks, order);
             let Some(task) = self.tasks.get_mut(number) else { continue };
             let TaskPhase::Waiting { until, has_image } = task.phase else { continue };
             if !order.should_run {
@@ -624,7 +629,7 @@ impl TaskSupervisor {
         let may_start = self.has_listed_tasks_on_disk
             && self.are_orders_trusted
             && !self.has_tasks_without_order();
-        let tasks = || self.tasks.values();
+        let tasks = || self.tasks.values().map(Box::as_ref);
         let phase_changes = tasks().filter_map(|task| self.next_phase_change_at(task, may_start));
         let running = tasks().filter(|task| matches!(task.phase, TaskPhase::Up { .. }));
         let lease_ends = running.filter_map(|task| self.lease.end_of(task.spec()));
@@ -730,7 +735,7 @@ fn start_with_secrets(
 
 /// Whether the node may download the image for the replacement of `task`. The task is up, asleep or
 /// waiting for its next attempt. Its own download and start go first.
-fn may_fetch_next_image(entries: &BTreeMap<TaskNumber, SupervisedTask>, task: TaskNumber) -> bool {
+fn may_fetch_next_image(entries: &SupervisedTasks, task: TaskNumber) -> bool {
     entries.get(&task).is_some_and(|entry| {
         matches!(
             entry.phase,

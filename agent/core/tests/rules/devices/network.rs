@@ -305,7 +305,7 @@ fn the_leader_relays_between_a_device_and_a_hidden_server_but_not_between_device
         address: "127.0.0.4:1".into(),
         obstacle,
     });
-    let relay = orders(&mut world, 2).links.relay.expect("a server is hidden");
+    let relay = orders(&mut world, 2).links.relay.clone().expect("a server is hidden");
     assert_eq!((relay.node, relay.leads_to), (SERVER, vec![hidden]));
 
     let relayed_devices = vec![SHOP, NodeId(3)];

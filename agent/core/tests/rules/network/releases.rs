@@ -80,7 +80,8 @@ fn draining() -> (World, TaskNumber) {
     assert_eq!(report(&mut world, &[]).report_again_ms, None, "nobody waits");
     world.set("web", version("b"));
     let orders = report(&mut world, &[]);
-    assert_eq!((orders.links.leaving_tasks, orders.ingress.leaving_tasks), (vec![old], vec![old]));
+    assert_eq!(orders.links.leaving_tasks, [old]);
+    assert_eq!(orders.ingress.leaving_tasks, [old]);
     assert_eq!(orders.report_again_ms, Some(50));
     (world, old)
 }

@@ -116,7 +116,7 @@ fn a_public_port_leads_to_other_nodes_until_the_task_of_this_node_has_its_image(
     };
     let published =
         vec![PublishedPort { public: 8080, target: "web".into(), port: 80, udp: false, at: None }];
-    let links = Box::new(LinkTable { published, ..LinkTable::default() });
+    let links = LinkTable { published, ..LinkTable::default() }.into();
     assert_eq!(
         handle(answered(NodeOrders { index: 100, links, ..NodeOrders::default() })),
         (Some(1), false)
@@ -137,7 +137,7 @@ fn a_public_port_leads_to_other_nodes_until_the_task_of_this_node_has_its_image(
         service,
         version: 1,
         should_run: true,
-        spec,
+        spec: spec.into(),
         volumes,
         link_ports,
         ..TaskOrder::default()

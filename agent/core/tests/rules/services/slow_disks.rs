@@ -27,7 +27,7 @@ fn order(worker: &mut World, tasks: &[(u64, bool)]) {
         service: format!("s{number}"),
         version: 1,
         should_run: wanted,
-        spec: spec("a", 1),
+        spec: spec("a", 1).into(),
         ..TaskOrder::default()
     };
     let address = "127.0.0.1:2".to_owned();

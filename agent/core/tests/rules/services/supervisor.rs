@@ -28,7 +28,7 @@ fn order(number: u64, wanted: bool) -> TaskOrder {
         service: "web".into(),
         version: 1,
         should_run: wanted,
-        spec,
+        spec: spec.into(),
         ..TaskOrder::default()
     }
 }

@@ -25,7 +25,7 @@ const DEADLINE_MS: u64 = 300_000;
 const WRITTEN: Option<FirstStart> = Some(FirstStart::Written);
 
 fn order() -> TaskOrder {
-    let spec = with("db", &["data"]);
+    let spec = with("db", &["data"]).into();
     TaskOrder { number: DB, service: "db".into(), should_run: true, spec, ..TaskOrder::default() }
 }
 

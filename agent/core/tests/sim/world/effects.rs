@@ -268,7 +268,7 @@ impl World {
             // Simulated tasks have no output.
             Effect::Drains { .. } | Effect::AskForPolls(_) => {}
             Effect::SleepStatus(supply) => self.supplied(host, life, supply),
-            Effect::Links(table) => self.links_ordered(host, table),
+            Effect::Links(table) => self.links_ordered(host, (*table).clone()),
             Effect::Task(call) => self.task_called(host, life, call),
             Effect::Heartbeat(_) => unreachable!("no simulated cluster has a `heartbeat`"),
             Effect::Notify { id, notice } => self.notified(host, life, id, notice),

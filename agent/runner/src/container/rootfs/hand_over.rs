@@ -69,7 +69,7 @@ pub(in crate::container) fn previous_container(
     let folder = tasks.folder(*number);
     let task = tasks.read(*number).map_err(cannot("read the record of the previous container"))?;
     let Some((image, old_container)) =
-        task.and_then(|task| task.image.zip(task.order.spec.container))
+        task.and_then(|task| task.image.zip(task.order.spec.container.clone()))
     else {
         return Ok(None);
     };

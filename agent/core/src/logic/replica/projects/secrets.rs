@@ -10,6 +10,7 @@ use crate::logic::replica::{
     network::{certificates::add_certificates, hidden_nodes::add_hidden_nodes},
 };
 use disco_model::{
+    base::cow_arc::CowArc,
     base::ids::{NodeId, RequestTicket},
     projects::{
         project::ProjectName,
@@ -81,7 +82,7 @@ impl Replica {
     /// Builds the orders for a node (its tasks and everything that they need) from this manager's
     /// copy of the state.
     pub(in crate::logic::replica) fn orders_for(&self, node: NodeId) -> NodeOrders {
-        let mut links = Box::new(self.state.link_table_for(node));
+        let mut links = CowArc::from(self.state.link_table_for(node));
         add_hidden_nodes(node, &mut links, &self.state, &self.config, self.leading.as_ref());
         let mut orders = NodeOrders { links, ..self.orders_without_tables(node) };
         if !self.state.is_device(node) {

@@ -180,10 +180,5 @@ fn wanted_tasks(orders: &NodeOrders) -> BTreeSet<TaskNumber> {
 }
 
 fn digest(orders: &NodeOrders) -> u64 {
-    codec::fingerprint(&codec::encode(&(
-        &orders.tasks,
-        &orders.secrets,
-        &orders.links,
-        &orders.ingress,
-    )))
+    codec::fingerprint_of(&(&orders.tasks, &orders.secrets, &orders.links, &orders.ingress))
 }

@@ -17,7 +17,7 @@ use crate::logic::{
     supervisor::TaskSupervisor,
 };
 use disco_model::{
-    base::ids::Now,
+    base::{cow_arc::CowArc, ids::Now},
     cluster::condition::NodeCondition,
     cluster::node::ShutdownOrder,
     command::Command,
@@ -65,7 +65,7 @@ pub(in crate::logic::replica) struct NodeTasks {
     /// then replace them, even if their index is lower.
     follows_stored: bool,
     /// The tables that were last sent to the drivers. `None` until the first ones are sent.
-    links: Option<LinkTable>,
+    links: Option<CowArc<LinkTable>>,
     ingress: Option<IngressTable>,
     sleep_status: SleepStatus,
     drains: DrainOrders,
@@ -187,7 +187,7 @@ impl NodeTasks {
     }
 
     pub(in crate::logic::replica) fn links(&self) -> Option<&LinkTable> {
-        self.links.as_ref()
+        self.links.as_deref()
     }
 
     /// See `LinkTable::leaving_tasks`.
@@ -261,7 +261,7 @@ impl NodeTasks {
         }
     }
 
-    fn set_links(&mut self, links: LinkTable, outbox: &mut Outbox) {
+    fn set_links(&mut self, links: CowArc<LinkTable>, outbox: &mut Outbox) {
         if self.links.as_ref() != Some(&links) {
             self.links = Some(links.clone());
             outbox.push(Effect::Links(links));
@@ -298,9 +298,9 @@ impl NodeTasks {
     /// from the node's table as soon as it places a task on the node, but the task's image may take
     /// minutes to arrive. To bridge that gap, a port that is already open keeps forwarding to the
     /// service's other tasks until the local task starts (`free_ports_for`).
-    fn with_ports_of_awaited_images(&self, mut links: LinkTable) -> LinkTable {
+    fn with_ports_of_awaited_images(&self, mut links: CowArc<LinkTable>) -> CowArc<LinkTable> {
         let awaiting_images = self.supervisor.services_awaiting_images();
-        for port in self.links.iter().flat_map(LinkTable::all_published) {
+        for port in self.links().into_iter().flat_map(LinkTable::all_published) {
             if awaiting_images.contains(port.target.as_str())
                 && !links
                     .all_published()
@@ -420,7 +420,7 @@ impl NodeTasks {
         self.supervisor.set_secrets(orders.secrets);
         self.supervisor.set_next_images(orders.next_images);
         self.supervisor.set_orders(orders.tasks);
-        self.set_links(self.with_ports_of_awaited_images(*orders.links), outbox);
+        self.set_links(self.with_ports_of_awaited_images(orders.links), outbox);
         self.set_ingress(*orders.ingress, outbox);
     }
 
@@ -450,7 +450,7 @@ impl NodeTasks {
     /// Shuts down a node that was removed from the cluster. Clears its network tables and stops its
     /// tasks, and stops the daemon once they have ended or the `deadline` has passed.
     fn shut_down_after_removal(&mut self, deadline: u64, now: u64, outbox: &mut Outbox) {
-        self.set_links(LinkTable::default(), outbox);
+        self.set_links(CowArc::default(), outbox);
         self.set_ingress(IngressTable::default(), outbox);
         self.stop_all_tasks(now, outbox);
 

@@ -6,6 +6,7 @@
 
 use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
+    base::cow_arc::CowArc,
     network::public::PublicName,
     projects::{
         permissions::{Permission, Permissions, only_deploys},
@@ -222,7 +223,7 @@ impl State {
         // secrets that the certificate has chosen.
         let specs_of_tasks =
             self.tasks_of(name).filter_map(|task| service.specs.get(&task.version));
-        let mut in_use = specs_of_tasks.map(Box::as_ref).chain([service.spec()]);
+        let mut in_use = specs_of_tasks.map(CowArc::as_ref).chain([service.spec()]);
         if let Some((permission, privilege)) =
             in_use.find_map(|spec| permissions.first_forbidden_privilege(spec))
         {
@@ -261,8 +262,8 @@ impl State {
     pub(in crate::logic::state) fn permitted_spec(
         &self,
         service: &str,
-        mut spec: ServiceSpec,
-    ) -> ServiceSpec {
+        mut spec: CowArc<ServiceSpec>,
+    ) -> CowArc<ServiceSpec> {
         let permissions = self.permissions_of(&ProjectName::from_full_name(service));
         if permissions.is_some_and(|permissions| permissions.ignores_oom_score(&spec))
             && let Some(options) = spec.container_options_mut()

@@ -7,7 +7,7 @@
 use super::{compose_secrets::SecretChanges, version_diff::has_other_content};
 use crate::logic::{levels, state::State};
 use disco_model::{
-    base::codec::fingerprint_of,
+    base::{codec::fingerprint_of, cow_arc::CowArc},
     projects::{
         project::ProjectName,
         rollback::{PriorService, PriorServices, UpdateOrigin, VersionEffect},
@@ -719,5 +719,5 @@ fn prior_spec<'a>(service: &'a ServiceRecord, prior: &PriorService) -> Option<&'
     if version != service.version && !is_proven {
         return None;
     }
-    service.specs.get(&version).map(Box::as_ref)
+    service.specs.get(&version).map(CowArc::as_ref)
 }

@@ -6,9 +6,12 @@ use crate::logic::{
     levels,
     state::{State, apply::CommandOutcome},
 };
-use disco_model::services::{
-    service::ServiceSpec,
-    task::{RemovedTask, TaskNumber, TaskRecord},
+use disco_model::{
+    base::cow_arc::CowArc,
+    services::{
+        service::ServiceSpec,
+        task::{RemovedTask, TaskNumber, TaskRecord},
+    },
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -93,7 +96,7 @@ impl State {
     /// The spec with which the task runs. `None`: an earlier release has removed its service.
     pub fn spec_of<'a>(&'a self, task: &'a TaskRecord) -> Option<&'a ServiceSpec> {
         let of_service =
-            || self.services.get(&task.service)?.specs.get(&task.version).map(Box::as_ref);
+            || self.services.get(&task.service)?.specs.get(&task.version).map(CowArc::as_ref);
         task.removed.as_ref().map(|removed| &removed.spec).or_else(of_service)
     }
 

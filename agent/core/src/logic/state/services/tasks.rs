@@ -13,6 +13,7 @@ use crate::logic::{
 };
 use disco_model::{
     base::{
+        cow_arc::CowArc,
         ids::NodeId,
         limits::{EVENT_TEXT_BYTES_MAX, LISTENING_PORTS_MAX, MOUNTS_MAX, TASKS_PER_NODE_MAX},
     },
@@ -32,7 +33,7 @@ use disco_model::{
     },
     volumes::neighbours::WrittenFolder,
 };
-use std::collections::BTreeSet;
+use std::{borrow::Cow, collections::BTreeSet};
 
 /// Not frozen: replaying the log never calls these methods.
 impl State {
@@ -71,6 +72,35 @@ impl State {
             .any(|volume| volume.former_names.is_some())
     }
 
+    /// Adapts the `declared` spec of a service to the order of its `task`. It is changed only where
+    /// necessary, so that most orders share it with the service's record.
+    fn spec_for_order(
+        &self,
+        task: &TaskRecord,
+        declared: CowArc<ServiceSpec>,
+    ) -> CowArc<ServiceSpec> {
+        let mut spec = match self.spec_on(&declared, task.node) {
+            Cow::Borrowed(_) => declared.clone(),
+            Cow::Owned(spec) => spec.into(),
+        };
+        // An older runner cannot read a range of replicas, and a node needs to know only that there
+        // may be several tasks.
+        if spec.replica_range().is_some() {
+            spec.replicas = Replicas::Count(2);
+        }
+        // Nothing takes over from a device, so its tasks run on while it is offline.
+        if self.is_device(task.node)
+            && let Some(container) = &mut spec.container
+        {
+            container.lease_ms = None;
+        }
+        let restart = self.restart_for_order(task, &spec);
+        if restart != spec.restart {
+            spec.restart = restart;
+        }
+        spec
+    }
+
     /// Collects everything that a node needs to know about `task`: its spec, its volumes, its
     /// address, and when it counts as ready.
     ///
@@ -85,15 +115,7 @@ impl State {
         // has stored how to stop them.
         let spec = service.and_then(|service| service.specs.get(&task.version));
         let wanted = task.should_run && spec.is_some();
-        let spec = spec.map(|spec| self.spec_on(spec, task.node).into_owned());
-        let mut spec = spec.unwrap_or_default().without_range();
-        // Nothing takes over from a device, so its tasks run on while it is offline.
-        if self.is_device(task.node)
-            && let Some(container) = &mut spec.container
-        {
-            container.lease_ms = None;
-        }
-        spec.restart = self.restart_for_order(task, &spec);
+        let spec = self.spec_for_order(task, spec.cloned().unwrap_or_default());
 
         // Describe the task's volumes.
         let volumes = self.volume_numbers(&spec);
