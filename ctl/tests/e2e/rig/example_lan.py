@@ -6,10 +6,21 @@ import os
 from contextlib import ExitStack
 from pathlib import Path
 
+from rig.sites import TOOLS
 from rig.world import MACHINE, ROOT, run
 
 TOOL, GATEWAY = ROOT / "scripts/cloud/machine", "10.0.0.1"
 NO_METADATA = ("--environment", "AWS_EC2_METADATA_DISABLED=true")
+ROOTS = "/etc/ssl/certs/ca-certificates.crt"
+
+
+def become_owner(work: Path, programs: Path) -> None:
+    """Gives this process an empty /run, a new home with an SSH key, and the `disco` in the folder `programs`."""
+    run("mount", "-t", "tmpfs", "-o", "mode=755", "run", "/run")
+    for name in ("SSL_CERT_FILE", "SSL_CERT_DIR", "DISCO_UPLOAD", "SSH_AUTH_SOCK", "SSH_KEY", "DOCKER_HOST"):
+        os.environ.pop(name, None)
+    os.environ.update(HOME=str(work / "home"), DISCO_TOOLS=str(TOOLS), PATH=f"{programs}:{os.environ['PATH']}")
+    run("sh", "-ec", "mkdir -p ~/.ssh; ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519")
 
 
 class Lan:
@@ -31,6 +42,13 @@ class Lan:
         run(*tool, "run", address, "sh", "-ec", f"""rm -f /etc/resolv.conf; echo nameserver {MACHINE} >/etc/resolv.conf
             echo ListenAddress {address}:{port} >>/etc/ssh/sshd_config; systemctl restart ssh""")
         return self.folder / address / "host_key.pub"
+
+    def rent_server(self, address: str, roots: bytes) -> Path:
+        """Boots a server without Docker, which accepts the SSH key in $HOME and trusts only `roots`. Returns its host key's file."""
+        (self.folder / address / "runner").mkdir(parents=True)  # a disk that can hold containers
+        host_key = self.boot(address, "--authorized-key", Path.home() / ".ssh/id_ed25519.pub")
+        run(TOOL, "run", address, "sh", "-ec", f"rm -f /usr/bin/docker; cat >{ROOTS}", stdin=roots)
+        return host_key
 
     def power_cycle(self, address: str) -> None:
         run(TOOL, "stop", address)
