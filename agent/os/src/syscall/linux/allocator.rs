@@ -1,8 +1,8 @@
 //! The global allocator of a release: dlmalloc for small blocks, and musl's own for large ones.
 //!
 //! musl maps and unmaps pages whenever its heap grows and shrinks, which takes a third of the CPU
-//! time of a script's start or of a stream. dlmalloc keeps free pages until [`release_free_pages`]
-//! is called, and packs blocks more tightly.
+//! time of a script's start or of a stream. dlmalloc packs blocks more tightly, and keeps free
+//! pages. They are returned when the heap has shrunk much, and by [`release_free_pages`].
 //!
 //! The heap's lock is not reset by fork(2). So, as for any other lock, the child of a process with
 //! several threads must not allocate.
@@ -21,38 +21,70 @@ use std::{
 const LARGE_BYTES: usize = 128 * 1024;
 /// The heap grows by mappings of this size, called segments.
 const SEGMENT_BYTES: usize = 2 * LARGE_BYTES;
+/// Free pages are returned as soon as the bytes in use have dropped by this much, and by a third.
+/// So no process keeps much more than it uses, whether or not it ever returns memory itself.
+const SHRUNK_BYTES_MIN: usize = 1 << 20;
 
 #[cfg_attr(target_env = "musl", global_allocator)]
 static ALLOCATOR: Allocator = Allocator::new();
 
 /// Returns the heap's free pages to the kernel.
 pub(super) fn release_free_pages() {
-    ALLOCATOR.release_free_pages();
+    ALLOCATOR.heap().release_free_pages();
 }
 
 struct Allocator {
-    heap: Mutex<Dlmalloc<Segments>>,
+    heap: Mutex<Heap>,
 }
 
 impl Allocator {
     const fn new() -> Allocator {
         let segments = Segments { may_grow: true, count: Cell::new(0) };
-        let mut heap = Dlmalloc::new_with_allocator(segments);
-        assert!(heap.set_granularity(SEGMENT_BYTES));
-        Allocator { heap: Mutex::new(heap) }
+        let mut blocks = Dlmalloc::new_with_allocator(segments);
+        assert!(blocks.set_granularity(SEGMENT_BYTES));
+        Allocator { heap: Mutex::new(Heap { blocks, used_bytes: 0, peak_bytes: 0 }) }
     }
 
-    fn heap(&self) -> MutexGuard<'_, Dlmalloc<Segments>> {
+    fn heap(&self) -> MutexGuard<'_, Heap> {
         self.heap.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The small blocks.
+struct Heap {
+    blocks: Dlmalloc<Segments>,
+    used_bytes: usize,
+    /// The most bytes in use since free pages were last returned.
+    peak_bytes: usize,
+}
+
+impl Heap {
+    /// Counts a new `block` of `bytes` that replaces one of `old_bytes`, and returns it. Counts
+    /// nothing if it is null.
+    fn counted(&mut self, block: *mut u8, bytes: usize, old_bytes: usize) -> *mut u8 {
+        if !block.is_null() {
+            self.used_bytes = self.used_bytes - old_bytes + bytes;
+            self.peak_bytes = self.peak_bytes.max(self.used_bytes);
+        }
+        block
+    }
+
+    /// Counts a freed block, and returns the free pages if the heap has shrunk much.
+    fn count_freed(&mut self, bytes: usize) {
+        self.used_bytes -= bytes;
+        if self.peak_bytes - self.used_bytes >= SHRUNK_BYTES_MIN.max(self.peak_bytes / 3) {
+            self.release_free_pages();
+        }
     }
 
     /// Unmaps the segments that are entirely free, and empties the free pages of the others.
     ///
     /// dlmalloc does not list its free blocks. So this allocates all of them, the largest first,
     /// discards their pages, and frees them again.
-    fn release_free_pages(&self) {
-        let page = page_size();
-        let mut heap = self.heap();
+    #[cold]
+    fn release_free_pages(&mut self) {
+        self.peak_bytes = self.used_bytes;
+        let (heap, page) = (&mut self.blocks, page_size());
         // SAFETY: this touches only memory that is free.
         unsafe { heap.trim(0) };
 
@@ -100,7 +132,9 @@ unsafe impl GlobalAlloc for Allocator {
         if layout.size() >= LARGE_BYTES {
             return unsafe { System.alloc(layout) };
         }
-        unsafe { self.heap().malloc(layout.size(), layout.align()) }
+        let mut heap = self.heap();
+        let block = unsafe { heap.blocks.malloc(layout.size(), layout.align()) };
+        heap.counted(block, layout.size(), 0)
     }
 
     // SAFETY: the caller's promise.
@@ -109,7 +143,9 @@ unsafe impl GlobalAlloc for Allocator {
         if layout.size() >= LARGE_BYTES {
             return unsafe { System.alloc_zeroed(layout) };
         }
-        unsafe { self.heap().calloc(layout.size(), layout.align()) }
+        let mut heap = self.heap();
+        let block = unsafe { heap.blocks.calloc(layout.size(), layout.align()) };
+        heap.counted(block, layout.size(), 0)
     }
 
     // SAFETY: the caller's promise.
@@ -118,7 +154,9 @@ unsafe impl GlobalAlloc for Allocator {
         if layout.size() >= LARGE_BYTES {
             return unsafe { System.dealloc(block, layout) };
         }
-        unsafe { self.heap().c_free(block) }
+        let mut heap = self.heap();
+        unsafe { heap.blocks.c_free(block) };
+        heap.count_freed(layout.size());
     }
 
     // SAFETY: the caller's promise, which includes that `bytes` is a valid size for this alignment.
@@ -127,9 +165,12 @@ unsafe impl GlobalAlloc for Allocator {
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
         match (layout.size() >= LARGE_BYTES, bytes >= LARGE_BYTES) {
             (true, true) => unsafe { System.realloc(block, layout, bytes) },
-            (false, false) => unsafe {
-                self.heap().realloc(block, layout.size(), layout.align(), bytes)
-            },
+            (false, false) => {
+                let mut heap = self.heap();
+                let resized =
+                    unsafe { heap.blocks.realloc(block, layout.size(), layout.align(), bytes) };
+                heap.counted(resized, bytes, layout.size())
+            }
             _ => unsafe {
                 let moved = self.alloc(Layout::from_size_align_unchecked(bytes, layout.align()));
                 if !moved.is_null() {
@@ -259,7 +300,7 @@ mod tests {
                     blocks.swap_remove(other);
                 }
                 if round % 16 == 0 {
-                    allocator.release_free_pages();
+                    allocator.heap().release_free_pages();
                 }
             }
         };
@@ -285,20 +326,28 @@ mod tests {
             number += 1;
             number.is_multiple_of(LARGE_BYTES / 512)
         });
-        allocator.release_free_pages();
+        allocator.heap().release_free_pages();
         let resident = pages.iter().filter(is_resident).count();
         assert!((blocks.len()..=blocks.len() * 5).contains(&resident), "{resident} pages");
     }
 
     #[test]
-    fn segments_are_unmapped_although_an_earlier_and_a_later_block_are_in_use() {
+    fn segments_are_unmapped_by_themselves_after_a_burst_but_not_in_a_stream() {
         let allocator = &Allocator::new();
-        let mut blocks = Vec::from_iter((0..4096).map(|_| Block::new(allocator, 1000, 8, 1)));
-        let mapped = allocator.heap().allocator().count.get();
-        blocks.drain(1..4095);
-        allocator.release_free_pages();
-        blocks.extend((0..4094).map(|_| Block::new(allocator, 1000, 8, 2)));
-        let mapped_again = allocator.heap().allocator().count.get() - mapped;
-        assert!(mapped_again >= mapped - 3, "{mapped_again} of {mapped}");
+        let mapped = || allocator.heap().blocks.allocator().count.get();
+        let blocks = |count, bytes| (0..count).map(move |_| Block::new(allocator, bytes, 8, 1));
+
+        // The pieces of a stream use the same few segments again and again.
+        drop(Vec::from_iter(blocks(12, 70_000)));
+        let for_stream = mapped();
+        (0..100).for_each(|_| drop(Vec::from_iter(blocks(12, 70_000))));
+        assert_eq!(mapped(), for_stream);
+
+        // An earlier and a later block stay in use. All but the last megabyte must be mapped again.
+        let mut burst = Vec::from_iter(blocks(16_384, 1000));
+        let for_burst = mapped();
+        burst.drain(1..16_383);
+        burst.extend(blocks(16_382, 1000));
+        assert!(mapped() - for_burst >= for_burst - 8, "{} after {for_burst}", mapped());
     }
 }

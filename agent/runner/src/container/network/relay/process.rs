@@ -94,7 +94,6 @@ pub(in crate::container) fn run(
     let runner = Async::new(resident::listen(&folder.join(SOCKET), None)?)?;
     let folder = File::open(folder)?;
     control.shutdown(Shutdown::Both).map_err(cannot("report that the relay is ready"))?;
-    syscall::give_back_memory();
     let serve = async {
         server.serve_runner(runner, outgoing).await;
         let replaced = Instant::now();
@@ -104,6 +103,7 @@ pub(in crate::container) fn run(
     };
     let deleted = async {
         while folder.metadata().is_ok_and(|metadata| metadata.nlink() > 0) {
+            syscall::give_back_memory();
             Timer::after(CHECK_INTERVAL).await;
         }
     };
