@@ -54,7 +54,10 @@ fn is_plain(value: &JsValue, depth_left: u32, context: &mut Context) -> JsResult
         return Ok(false);
     };
     for key in keys {
-        if !is_plain(&object.get(key, context)?, depth_left, context)? {
+        // A getter has no value here, and must not run more often than the prelude calls it.
+        let property = object.borrow().properties().get(&key);
+        let Some(item) = property.as_ref().and_then(|it| it.value()) else { return Ok(false) };
+        if !is_plain(item, depth_left, context)? {
             return Ok(false);
         }
     }

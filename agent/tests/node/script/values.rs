@@ -80,6 +80,26 @@ fn the_first_use_of_a_secret_can_be_in_json() {
 }
 
 #[test]
+fn a_spec_is_the_same_whether_or_not_it_is_plain_json() {
+    let spec_of = |options: &str| {
+        let body = format!("let calls = 0; {}", service(options));
+        declare(&body).expect(options).declaration.services["web"].clone()
+    };
+    let plain = spec_of("replicas: 1, env: { A: 'é', generate: '' }, command: ['a', 'b']");
+    let plain_without_key = spec_of("replicas: 1, env: { A: 'é' }, command: ['a', 'b']");
+    assert_eq!((plain.env.len(), plain_without_key.env.len()), (2, 1));
+    for options in [
+        "replicas: 1, env: { A: 'é' }, command: ['a', 'b'], user: undefined",
+        "get replicas() { return ++calls; }, env: { A: 'é' }, command: ['a', 'b']",
+        "replicas: 1, env: { A: new String('é') }, command: ['a', 'b']",
+        "replicas: 1, env: { toJSON: () => ({ A: 'é' }) }, command: ['a', 'b']",
+        "replicas: 1, env: new Proxy({ A: 'é' }, {}), command: Object.assign(['a', 'b'], { c: 1 })",
+    ] {
+        assert_eq!(spec_of(options), plain_without_key, "{options}");
+    }
+}
+
+#[test]
 fn a_value_that_would_be_converted_is_refused_with_its_place() {
     let changed = "`env.A` has a secret that was cut, encoded or otherwise changed";
     let misplaced = "a secret is used where it cannot get its value";
