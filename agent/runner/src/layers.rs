@@ -37,10 +37,6 @@ const OLD: &str = "old";
 /// a note is named `HEX.<boot id>.unsynced`.
 const UNSYNCED: &str = "unsynced";
 
-/// The extended attribute with the SHA-256 of a file in a large upload. It is set while the layer is
-/// unpacked, so that a delivery into a volume need not read all files while their service is down.
-pub(crate) const CONTENT_DIGEST: &str = "user.disco.sha256";
-
 /// Extension of notes about layers for which the disk had too little room.
 const NO_SPACE_EXTENSION: &str = "too-little";
 

@@ -20,6 +20,9 @@ pub const CAPABILITIES: &[u8] = b"security.capability";
 const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 /// The extended attribute with the access control list that a folder gives to each new file in it.
 pub const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
+/// The extended attribute with the SHA-256 of a file in a large upload. It is set while the layer is
+/// unpacked, so that a delivery into a volume need not read all files while their service is down.
+pub const CONTENT_DIGEST: &[u8] = b"user.disco.sha256";
 
 /// Returns the name that the file or folder at `path` gets in an archive: the last part of the
 /// path. As with `docker cp`, `folder/.` means the folder's content, and so do `/` and `..`.
@@ -29,9 +32,10 @@ pub fn name_of(path: &[u8]) -> &[u8] {
 }
 
 /// Returns whether this extended attribute is copied with its file. Other attributes, such as
-/// SELinux labels, are specific to one machine.
+/// SELinux labels, are specific to one machine, and the digest holds only inside its layer.
 pub fn is_portable(attribute: &[u8]) -> bool {
-    attribute.starts_with(b"user.") || [CAPABILITIES, ACCESS_ACL, DEFAULT_ACL].contains(&attribute)
+    attribute.starts_with(b"user.") && attribute != CONTENT_DIGEST
+        || [CAPABILITIES, ACCESS_ACL, DEFAULT_ACL].contains(&attribute)
 }
 
 /// Sets an extended attribute from an archive. Skips attributes that are not portable.

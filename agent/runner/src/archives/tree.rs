@@ -8,14 +8,13 @@
 //! `.wh..wh..opq` hides all that they have in its folder. For overlayfs, the first becomes a
 //! character device 0:0, and the second an extended attribute that marks the folder as opaque.
 
-use crate::layers::CONTENT_DIGEST;
 use disco_model::{
     base::limits::{LAYER_DEPTH_MAX, LAYER_ENTRIES_MAX},
     services::container::CONTENT,
 };
 use disco_os::{
     archive::{
-        CAPABILITIES, DEFAULT_ACL,
+        CAPABILITIES, CONTENT_DIGEST, DEFAULT_ACL,
         place::{copy, ignore_unmapped_id},
         restore_attribute,
         tar::{Entry, Kind, Tar},
@@ -323,7 +322,8 @@ impl<'a> TarExtractor<'a> {
         Ok(fs::futimens(&file, &times(entry.modified))?)
     }
 
-    /// Counts the file `entry`, and returns whether it gets a [`CONTENT_DIGEST`].
+    /// Counts the file `entry`, and returns whether it gets a [`CONTENT_DIGEST`]. An upload is
+    /// known by its top folder. If an image has such a folder too, its digests are never read.
     fn needs_digest(&mut self, entry: &Entry) -> bool {
         let top = entry.path.split(|byte| *byte == b'/').next();
         if !self.is_layer || top != Some(CONTENT.as_bytes()) {
@@ -481,7 +481,7 @@ pub(crate) fn open_inside(
 fn is_allowed_in_layer(attribute: &[u8]) -> bool {
     let is_plain_user_attribute = attribute.starts_with(b"user.")
         && !attribute.starts_with(b"user.overlay.")
-        && attribute != CONTENT_DIGEST.as_bytes();
+        && attribute != CONTENT_DIGEST;
     attribute == CAPABILITIES || is_plain_user_attribute
 }
 

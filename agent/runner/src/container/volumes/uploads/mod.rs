@@ -12,9 +12,11 @@ mod sqlite;
 pub(in crate::container) use restart::RestartPlan;
 
 use super::copy;
-use crate::layers::CONTENT_DIGEST;
 use disco_model::base::codec;
-use disco_os::folder::durable::{self, Batch};
+use disco_os::{
+    archive::CONTENT_DIGEST,
+    folder::durable::{self, Batch},
+};
 use minicbor::{Decode, Encode, bytes::ByteVec};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use rustix::fs::{
