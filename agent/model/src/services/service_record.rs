@@ -29,7 +29,7 @@ pub struct ServiceRecord {
     pub version: u64,
     /// The specs by version. The map keeps the newest version, the last version that was rolled out
     /// completely, the version that `rollback` restores, and the versions of existing tasks. The
-    /// specs are boxed, because a map with one entry allocates space for eleven.
+    /// specs are shared with the orders of the tasks.
     #[n(2)]
     pub specs: BTreeMap<u64, CowArc<ServiceSpec>>,
     /// The number of replicas that an administrator or a script has set. It overrides the declared
