@@ -7,7 +7,6 @@
 //! The heap's lock is not reset by fork(2). So, as for any other lock, the child of a process with
 //! several threads must not allocate.
 
-use super::memory::page_size;
 use dlmalloc::Dlmalloc;
 use std::{
     alloc::{GlobalAlloc, Layout, System},
@@ -31,6 +30,13 @@ static ALLOCATOR: Allocator = Allocator::new();
 /// Returns the heap's free pages to the kernel.
 pub(super) fn release_free_pages() {
     ALLOCATOR.heap().release_free_pages();
+}
+
+/// Returns the page size from libc. rustix would ask the kernel, which a confined process may not
+/// do.
+pub(super) fn page_size() -> usize {
+    // SAFETY: sysconf takes a number and returns one.
+    usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).expect("each system has pages")
 }
 
 struct Allocator {
@@ -133,6 +139,7 @@ unsafe impl GlobalAlloc for Allocator {
             return unsafe { System.alloc(layout) };
         }
         let mut heap = self.heap();
+        // SAFETY: the call takes numbers.
         let block = unsafe { heap.blocks.malloc(layout.size(), layout.align()) };
         heap.counted(block, layout.size(), 0)
     }
@@ -144,6 +151,7 @@ unsafe impl GlobalAlloc for Allocator {
             return unsafe { System.alloc_zeroed(layout) };
         }
         let mut heap = self.heap();
+        // SAFETY: the call takes numbers.
         let block = unsafe { heap.blocks.calloc(layout.size(), layout.align()) };
         heap.counted(block, layout.size(), 0)
     }
@@ -155,22 +163,25 @@ unsafe impl GlobalAlloc for Allocator {
             return unsafe { System.dealloc(block, layout) };
         }
         let mut heap = self.heap();
+        // SAFETY: with this size, the caller's block is from the heap.
         unsafe { heap.blocks.c_free(block) };
         heap.count_freed(layout.size());
     }
 
-    // SAFETY: the caller's promise, which includes that `bytes` is a valid size for this alignment.
-    // A block that changes its allocator is copied within both sizes, and is then freed.
+    // SAFETY: the caller's promise.
     #[inline(never)]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
         match (layout.size() >= LARGE_BYTES, bytes >= LARGE_BYTES) {
             (true, true) => unsafe { System.realloc(block, layout, bytes) },
             (false, false) => {
                 let mut heap = self.heap();
+                // SAFETY: with this size, the caller's block is from the heap.
                 let resized =
                     unsafe { heap.blocks.realloc(block, layout.size(), layout.align(), bytes) };
                 heap.counted(resized, bytes, layout.size())
             }
+            // SAFETY: the caller promises that `bytes` is a valid size for this alignment. The block
+            // is copied within both sizes, and is then freed.
             _ => unsafe {
                 let moved = self.alloc(Layout::from_size_align_unchecked(bytes, layout.align()));
                 if !moved.is_null() {

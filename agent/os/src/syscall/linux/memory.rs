@@ -1,7 +1,10 @@
 //! Low memory use is one of Disco's goals. The functions in this file avoid unnecessary allocations
 //! and return unused pages to the kernel.
 
-use super::{allocator::release_free_pages, check};
+use super::{
+    allocator::{page_size, release_free_pages},
+    check,
+};
 use crate::mappings;
 use std::{io, ops::Range, sync::Once, time::Duration};
 
@@ -120,13 +123,6 @@ fn cut(range: &Range<usize>) {
         // If this fails, a page fault only maps more.
         let _ = advise_code(start, block.min(range.end - start), libc::MADV_RANDOM);
     }
-}
-
-/// Returns the page size from libc. rustix would ask the kernel, which a confined process may not
-/// do.
-pub(super) fn page_size() -> usize {
-    // SAFETY: sysconf takes a number and returns one.
-    usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).expect("each system has pages")
 }
 
 /// Calls madvise(2) on code pages. The range must lie within one from `mappings::of_own_binary`.
