@@ -218,7 +218,7 @@ pub async fn remove_stopped(
         return session.changed(&v1::WriteReply::default(), message);
     }
     if !ask(session.out, yes, &format!("Remove {}?", joined(&names))).await? {
-        return Err(Failure::negative("nothing was removed").hint("`disco rm -f` does not ask"));
+        return Err(Failure::negative("nothing was removed"));
     }
     // Let `disco down` remove them. The leading slash marks a name as complete, so that it is
     // not looked up again within this folder's project.
