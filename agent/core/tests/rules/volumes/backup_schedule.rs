@@ -2,7 +2,11 @@
 //! several volumes of one service, and of a folder that two projects mount.
 
 use crate::{
-    support::cluster::{Cluster, copy},
+    cluster::time::{join, report_of, token},
+    support::{
+        cluster::{Cluster, copy},
+        single_node::World,
+    },
     volumes::{
         copies::{DAY_MS, complete, declared, fail, hours_of_backups},
         copy_history::{change, copy_of, listed},
@@ -13,10 +17,11 @@ use crate::{
 };
 use disco_core::logic::{plan::PlannedCall, state::CommandOutcome};
 use disco_model::{
-    base::ids::NodeId,
+    base::{ids::NodeId, limits::COPY_RATE},
     cluster::condition::DiskCleanupStep,
     command::Command,
     projects::{change::ProjectChange, project::ProjectName},
+    query::{Principal, WriteOp},
     volumes::{
         backup_options::{BackupOptions, NIGHTLY, VolumeBackupOptions},
         copies::BackupRecord,
@@ -225,4 +230,22 @@ fn a_folder_belongs_to_the_project_that_asks_for_backups_and_on_a_tie_to_the_ear
             assert_eq!(location, to(owner).external_storage(), "{second} {asks:?}");
         }
     }
+}
+
+#[test]
+fn only_a_backup_that_nobody_waits_for_has_the_default_rate() {
+    let rate_of_backup = |is_requested: bool| {
+        let mut world = World::new();
+        world.set("db", with("a", &["data"]));
+        world.advance(2_000);
+        let secret = token(&mut world, 3_600_000);
+        join(&mut world, &secret, 2);
+        let wall = world.now.wall;
+        report_of(&mut world, 2, 1 << 30, wall, |_| ());
+        world.backup_orders.clear();
+        let copy = Copy { name: "data".into(), node: None, is_automatic: !is_requested };
+        world.ask(Principal::Admin, WriteOp::Command(Command::Volume(copy)));
+        world.backup_orders.pop().expect("the backup has begun").rate
+    };
+    assert_eq!([false, true].map(rate_of_backup), [Some(COPY_RATE), None]);
 }

@@ -31,8 +31,7 @@ use disco_model::{
     },
 };
 
-/// A backup that a user asks for is read back if the last backup had at most this size. At the
-/// default rate, that takes 26 seconds.
+/// A backup that a user asks for is read back if the last backup had at most this size.
 const MANUAL_VERIFY_BYTES_MAX: u64 = 512 << 20;
 
 /// Other backups of at most this size are read back whole about once a day, and before an update.
@@ -105,9 +104,9 @@ pub(super) fn copy_order(
     if let Some(arriving) = arriving {
         return restore_order(base_order, arriving, state, config);
     }
-    let configured_rate = state.project_backup_options(name).and_then(|backups| backups.rate);
-    let rate = Some(configured_rate.unwrap_or(COPY_RATE));
+    let rate = state.project_backup_options(name).and_then(|backups| backups.rate);
     if let Some(standby) = standby {
+        let rate = rate.or(Some(COPY_RATE));
         return standby_order(BackupOrder { rate, ..base_order }, standby, state, config);
     }
     let mut order = backup_order(BackupOrder { rate, ..base_order }, name, node, state)?;
@@ -262,6 +261,11 @@ fn backup_order(
     let is_awaited_by_update =
         state.awaited_volumes().contains(name) || state.is_awaited_in_turn(name, at_ms);
 
+    // The default rate keeps routine backups in the background. It does not hold up a person, an
+    // update or a stopped service.
+    let is_awaited = !target.is_automatic || is_awaited_by_update || state.is_in_last_pass(name);
+    let default_rate = (!is_awaited).then_some(COPY_RATE);
+
     // Each of these features is off until the whole cluster runs the release that introduced it.
     // `PLACES` and `HISTORY` are just names for the version numbers of those releases.
     let supports_unverified_backups = state.allows(levels::PLACES);
@@ -278,6 +282,7 @@ fn backup_order(
     let has_pre_backup_command = !options.pre_backup_command.is_empty();
     Some(BackupOrder {
         is_automatic: target.is_automatic,
+        rate: base_order.rate.or(default_rate),
         // Backups that run more often than hourly are later thinned out to one per hour or day.
         // `due_round_ms`, the scheduled time, is set only if this backup may be deleted that way.
         is_thinnable: target.due_round_ms.is_some(),
