@@ -106,6 +106,22 @@ impl UnsyncedMarker {
     }
 }
 
+/// Waits until the layers that were unpacked since the boot are on the disk. Returns at once if
+/// they all are.
+///
+/// # Errors
+/// The folder cannot be listed, or as syncfs(2).
+pub(crate) fn sync_new(folder: &Path) -> io::Result<()> {
+    let current_boot = process::boot()?;
+    for path in list(folder)? {
+        // The marker of an earlier boot stands for a damaged layer, which no sync repairs.
+        if parse_unsynced_marker(&path).is_some_and(|(_, boot)| boot == current_boot) {
+            UnsyncedMarker(path).sync()?;
+        }
+    }
+    Ok(())
+}
+
 /// Deletes the layers that had not been synced to the disk when the machine stopped, because their
 /// files may be incomplete. Call this before anything uses layers.
 ///
@@ -265,4 +281,27 @@ pub(crate) async fn serve_in_child(
     let status = syscall::collect(child.id());
     stream.get_ref().set_nonblocking(true)?;
     Ok(status.filter(|status| *status != syscall::ChildStatus::Code(0)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sync_ends_the_markers_of_this_boot_and_keeps_those_of_damaged_layers() {
+        let top = tempfile::tempdir().unwrap();
+        let folder = top.path().join(FOLDER);
+        sync_new(&folder).expect("a node without layers has nothing to sync");
+
+        let [new, damaged] = [1, 2].map(|byte| Digest::new([byte; 32]));
+        fs::create_dir_all(path(&folder, &new)).unwrap();
+        let of_unpacking = UnsyncedMarker::create(&folder, &new).unwrap();
+        let of_earlier_boot = path(&folder, &damaged).with_extension(format!("earlier.{UNSYNCED}"));
+        fs::write(&of_earlier_boot, "").unwrap();
+
+        sync_new(&folder).unwrap();
+        let left = BTreeSet::from_iter(list(&folder).unwrap());
+        assert_eq!(left, [path(&folder, &new), of_earlier_boot].into());
+        of_unpacking.sync().expect("the process that has unpacked the layer may come second");
+    }
 }

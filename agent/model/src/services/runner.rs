@@ -299,6 +299,9 @@ pub enum Request {
         /// Delete all other layers, except those of running tasks. `None`: delete nothing.
         #[n(1)]
         keep: Option<Vec<Digest>>,
+        /// `Some(true)`: answer only when all unpacked layers are on the disk.
+        #[n(2)]
+        syncs: Option<bool>,
     },
     /// Test the runner's own disk, and the disks that running tasks write to. A list of `DiskState`
     /// follows.

@@ -153,11 +153,12 @@ async fn serve(connection: u64, stream: Async<UnixStream>, request: Request, sha
             result
         }
         // The daemon uses this empty request as a ping.
-        Request::Layers { wanted, keep: None } if wanted.is_empty() => {
+        Request::Layers { wanted, keep: None, syncs: None } if wanted.is_empty() => {
             disco_os::frame::send(&mut &*stream, &wanted).await
         }
-        Request::Layers { wanted, keep } => {
-            serve_missing_layers(&stream, layers, wanted, keep, &messages).await
+        Request::Layers { wanted, keep, syncs } => {
+            serve_missing_layers(&stream, layers, wanted, keep, syncs == Some(true), &messages)
+                .await
         }
         Request::Link(request) => {
             Box::pin(network::links::serve(&stream, request, daemon, &switch, &messages)).await
@@ -254,12 +255,14 @@ async fn serve_disk_test(
 }
 
 /// Sends the list of the `needed` image layers that are not unpacked yet. If `keep` is given, first
-/// deletes all layers except those in `keep` and those of running tasks.
+/// deletes all layers except those in `keep` and those of running tasks. With `syncs`, first waits
+/// until all layers are on the disk.
 async fn serve_missing_layers(
     stream: &Async<UnixStream>,
     layers_folder: Arc<Path>,
     needed: Vec<Digest>,
     keep: Option<Vec<Digest>>,
+    syncs: bool,
     messages: &Sender<Message>,
 ) -> io::Result<()> {
     let keep = match keep {
@@ -271,6 +274,9 @@ async fn serve_missing_layers(
             && let Err(error) = layers::keep_only(&layers_folder, &keep)
         {
             log::warn!("cannot delete unused layers of images: {error}");
+        }
+        if syncs && let Err(error) = layers::sync_new(&layers_folder) {
+            log::warn!("cannot sync new layers of images to the disk: {error}");
         }
         layers::missing(&layers_folder, &needed)
     });

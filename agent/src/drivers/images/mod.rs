@@ -465,7 +465,8 @@ impl Images {
     ) -> Result<Vec<Digest>, ImageStoreError> {
         // The runner answers with those of `wanted` that it lacks. With `keep: None`, it
         // deletes no layers.
-        let request = Request::Layers { wanted: record.config.layers.clone(), keep: None };
+        let request =
+            Request::Layers { wanted: record.config.layers.clone(), keep: None, syncs: None };
         let mut missing =
             ask(runner, request).await.map_err(cannot("reach the process that runs tasks"))?;
         let store = self.store.clone();
@@ -530,8 +531,11 @@ impl Images {
         if needed_layers.len() >= NODE_LAYERS_MAX {
             return Ok(());
         }
-        let delete_other_layers =
-            Request::Layers { wanted: Vec::new(), keep: Some(needed_layers.into_iter().collect()) };
+        let delete_other_layers = Request::Layers {
+            wanted: Vec::new(),
+            keep: Some(needed_layers.into_iter().collect()),
+            syncs: None,
+        };
         ask(runner, delete_other_layers).await.map(drop)
     }
 
@@ -702,6 +706,14 @@ impl Images {
             }
         }
     }
+}
+
+/// Waits until the layers that the `runner` has unpacked are on the disk. Gives up after a while or
+/// an error, because the layers can be used anyway.
+pub(crate) async fn sync_layers(runner: &Path) {
+    const WAIT_MAX: Duration = Duration::from_secs(10);
+    let request = Request::Layers { wanted: Vec::new(), keep: None, syncs: Some(true) };
+    let _ = proto::with_timeout(WAIT_MAX, ask(runner, request)).await;
 }
 
 /// Sends a `Request::Layers` to the runner at the socket `runner`, and returns the layers that it

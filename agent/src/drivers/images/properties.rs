@@ -286,7 +286,8 @@ fn both_readers_agree_on_a_damaged_frame() {
     })
     .unwrap();
     let request =
-        frame::framed(&Request::Layers { wanted: layers.clone(), keep: Some(layers) }).unwrap();
+        frame::framed(&Request::Layers { wanted: layers.clone(), keep: Some(layers), syncs: None })
+            .unwrap();
     check(1000, (mutated(vec![order, request]), any::<bool>()), |(mut bytes, is_length_right)| {
         if is_length_right && bytes.len() >= 4 {
             let head = frame::head(bytes.len() - 4).unwrap();

@@ -137,7 +137,8 @@ pub(super) fn provide(
 }
 
 fn has_layer(runner: &Path, digest: Digest) -> io::Result<bool> {
-    let mut stream = send(runner, &Request::Layers { wanted: vec![digest], keep: None })?;
+    let mut stream =
+        send(runner, &Request::Layers { wanted: vec![digest], keep: None, syncs: None })?;
     let missing = blocking::receive::<Vec<Digest>>(&mut stream)?;
     Ok(missing.ok_or(io::ErrorKind::UnexpectedEof)?.is_empty())
 }

@@ -150,8 +150,11 @@ impl RunnerHandle {
     pub(crate) async fn ping(&self) -> io::Result<()> {
         match resident::connect(&self.runner).await {
             Ok(stream) => drop(
-                ask::<Vec<Digest>>(&stream, &Request::Layers { wanted: Vec::new(), keep: None })
-                    .await,
+                ask::<Vec<Digest>>(
+                    &stream,
+                    &Request::Layers { wanted: Vec::new(), keep: None, syncs: None },
+                )
+                .await,
             ),
             Err(error) if self.is_service => return Err(error),
             Err(_) => {}

@@ -2,7 +2,9 @@
 //! and runs the tasks. Removes images that no task needs any more.
 
 use super::{EventCallback, RunnerLocation, connect::connect};
-use crate::drivers::images::{CleanUp, ImageStoreError, Images, RegistryLogin, cannot};
+use crate::drivers::images::{
+    CleanUp, ImageStoreError, Images, RegistryLogin, cannot, sync_layers,
+};
 use async_io::Timer;
 use disco_model::{
     base::digest::Digest,
@@ -153,6 +155,11 @@ impl Fetches {
                     .await
             };
             let fetched = fetch_all.await.map_err(String::from);
+            // While the disk writes a large layer, every other sync waits behind it. The switch to
+            // the next version makes several, and its service may be down meanwhile.
+            if fetched.is_ok() && version.is_some() {
+                sync_layers(&fetches.runner_location.socket()).await;
+            }
             report_event(
                 fetched.map_or_else(ImageFetchEvent::Failed, |()| ImageFetchEvent::Present),
             );
