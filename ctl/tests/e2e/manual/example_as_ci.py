@@ -52,6 +52,14 @@ def deployed() -> object:
     return run(programs() / "disco", "project", "ls", "--json"), [(service["name"], service["version"]) for service in services]
 
 
+def start_stopped() -> None:
+    """A deploy skips the services that another login has stopped, and its warning names `disco start`. Here that login is the
+    administrator's, because a deploy certificate may stop nothing."""
+    services = json.loads(run(programs() / "disco", "service", "ls", "--json"))
+    if stopped := [service["name"] for service in services if service["stopped"]]:
+        run(programs() / "disco", "start", *stopped)
+
+
 def main(logins: Path, words: list[str]) -> int:
     line, as_administrator = " ".join(words), [programs() / "disco", *words]
     if not re.match(rf"(-p \S+ |--env-file \S+ )*({'|'.join(COMMANDS)}|hook ls)\b", line) or not Path(".disco/admin.key").exists():
@@ -73,6 +81,8 @@ def main(logins: Path, words: list[str]) -> int:
         print("refused" if is_refused else "allowed", line, file=outcomes)
     if is_refused:
         return subprocess.call(as_administrator)
+    if code == 0 and words == ["up", "-d"]:
+        start_stopped()
 
     sys.stderr.buffer.write(attempt.stderr or b"")
     return code
