@@ -96,6 +96,7 @@ worded! {
         Stale = "stale",
         Taken = "taken",
         TooOld = "too_old",
+        Unavailable = "unavailable",
         Unlisted = "unlisted",
     }
 }

@@ -26,12 +26,11 @@ use disco_model::{
 use futures_lite::{StreamExt, stream};
 use proto::{
     v1::{
-        self, exec_input::Input, exec_output::Output, forward_reply::Reply,
-        forward_request::Request as Wire, push_progress::Progress, write_request::Op,
+        self, exec_input::Input, exec_output::Output, push_progress::Progress, write_request::Op,
     },
     wire::{
         from_proto,
-        refusal::{into_status, refuse, wrong_reply},
+        refusal::{into_status, refuse},
     },
     with_timeout,
 };
@@ -112,7 +111,7 @@ impl Build {
         // Create the build's service through the Raft log. The log entry's `index` is unique, so it
         // becomes part of the service's name.
         let start = Op::BuildStart(v1::BuildStart { order: codec::encode(&order) });
-        let index = write(api, sender, start).await?;
+        let index = api.write_in_stream(&Principal::Admin, sender, start).await?;
         let build =
             Build { api: api.clone(), service: service_name(&order.project, index), progress };
         let (task, status) = build.until_started().await?;
@@ -164,7 +163,7 @@ impl Build {
             // Poll less often the longer the wait lasts.
             Timer::after((started_at.elapsed() / 8).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX))
                 .await;
-            let status = self.api.leaders_status(Principal::Admin).await?;
+            let status = self.api.status_in_stream(&Principal::Admin).await?;
             let service = status
                 .services
                 .iter()
@@ -231,7 +230,12 @@ impl Drop for Build {
         // exits, or after a minute if the builder was never started.
         let api = self.api.clone();
         let remove = Op::ServiceRemove(v1::ServiceName { name: self.service.clone() });
-        self.api.peers.spawner().0.spawn(async move { write(&api, None, remove).await }).detach();
+        self.api
+            .peers
+            .spawner()
+            .0
+            .spawn(async move { api.write_in_stream(&Principal::Admin, None, remove).await })
+            .detach();
     }
 }
 
@@ -248,22 +252,6 @@ fn not_started(service: &str, events: &[v1::Event]) -> Status {
 
 fn gone() -> Status {
     refuse("unavailable", "the build's task or its node is gone; `disco events` says why")
-}
-
-/// Has the leader apply `op` to the cluster's state, and returns the index of its Raft log entry.
-/// `sender` is the user's public key, for the event log.
-///
-/// The write has an administrator's rights, so check the user's rights before calling this.
-pub(super) async fn write(api: &Api, sender: Option<&[u8]>, op: Op) -> Result<u64, Status> {
-    let write = v1::WriteRequest {
-        client: u64::from_be_bytes(disco_pki::random_bytes()),
-        sequence: 1,
-        op: Some(op),
-    };
-    match api.route_to_leader_with_sender(Principal::Admin, sender, Wire::Write(write)).await? {
-        Reply::Write(reply) => Ok(reply.index),
-        _ => Err(wrong_reply()),
-    }
 }
 
 /// Returns the registry logins that the project's services would use, each with its registry's

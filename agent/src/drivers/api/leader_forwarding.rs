@@ -24,7 +24,11 @@ use futures_lite::FutureExt;
 use proto::{
     TransportError,
     v1::{self, forward_reply::Reply, forward_request::Request as Wire},
-    wire::{admins, from_proto, projects, refusal, to_proto},
+    wire::{
+        admins, from_proto, projects,
+        refusal::{self, RefusalCode},
+        to_proto,
+    },
 };
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
@@ -34,6 +38,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The replica (this node's cluster logic) has its own time limit for each request. We wait this
 /// much longer for the replica's answer.
 const GRACE: Duration = Duration::from_secs(2);
+/// How long a request in the middle of a stream is repeated while no leader can answer it.
+const ELECTION_WAIT: Duration = Duration::from_millis(REQUEST_TIMEOUT_MS);
 
 impl Api {
     /// Answers `request` with the rights of `principal`. Forwards it to the leader if this node
@@ -101,6 +107,33 @@ impl Api {
                 result: Some(v1::read_reply::Result::Status(status)),
                 ..
             }) => Ok(status),
+            _ => Err(refusal::wrong_reply()),
+        }
+    }
+
+    /// Like [`Api::leaders_status`], in the middle of a push, a build or an import. It outlasts an
+    /// election; see [`through_election`].
+    pub(super) async fn status_in_stream(
+        &self,
+        principal: &Principal,
+    ) -> Result<v1::Status, Status> {
+        through_election(ELECTION_WAIT, || self.leaders_status(principal.clone())).await
+    }
+
+    /// Has the leader apply `op` in the middle of a push, a build or an import, and returns the
+    /// index of its log entry. `sender` is the user's public key, for the event log.
+    pub(super) async fn write_in_stream(
+        &self,
+        principal: &Principal,
+        sender: Option<&[u8]>,
+        op: v1::write_request::Op,
+    ) -> Result<u64, Status> {
+        // Each attempt has the same id, by which the state recognises a repeated write.
+        let client = u64::from_be_bytes(disco_pki::random_bytes());
+        let write = Wire::Write(v1::WriteRequest { client, sequence: 1, op: Some(op) });
+        let attempt = || self.route_to_leader_with_sender(principal.clone(), sender, write.clone());
+        match through_election(ELECTION_WAIT, attempt).await? {
+            Reply::Write(reply) => Ok(reply.index),
             _ => Err(refusal::wrong_reply()),
         }
     }
@@ -295,6 +328,23 @@ impl Api {
     }
 }
 
+/// Repeats `attempt` for up to `wait` while its answer is `unavailable`, as it is when the leader
+/// steps down. A client does that with its own requests, but it cannot send a stream again.
+async fn through_election<T, F: Future<Output = Result<T, Status>>>(
+    wait: Duration,
+    mut attempt: impl FnMut() -> F,
+) -> Result<T, Status> {
+    let deadline = Instant::now() + wait;
+    loop {
+        match attempt().await {
+            Err(status) if RefusalCode::Unavailable.is_in(&status) && Instant::now() < deadline => {
+            }
+            result => return result,
+        }
+        async_io::Timer::after(PAUSE).await;
+    }
+}
+
 /// Describes a planned change of a service's Unix user, and lists the files to which the service
 /// would lose access. Only the files on this node are checked, because other nodes usually have the
 /// same files.
@@ -380,6 +430,22 @@ mod tests {
             "denied",
             "the request itself caused this refusal"
         );
+    }
+
+    #[test]
+    fn a_request_in_a_stream_outlasts_an_election_but_not_a_refusal_or_its_time() {
+        let outcome = |wait_s, codes: &[&'static str]| {
+            let mut codes = codes.iter();
+            let attempt = || {
+                let answer = codes.next().map_or(Ok(()), |code| Err(refusal::refuse(code, "")));
+                std::future::ready(answer)
+            };
+            let result = smol::block_on(through_election(Duration::from_secs(wait_s), attempt));
+            result.map_err(|status| refusal::code_of(&status).to_owned())
+        };
+        assert_eq!(outcome(600, &["unavailable", "unavailable"]), Ok(()));
+        assert_eq!(outcome(600, &["unavailable", "denied"]), Err("denied".into()));
+        assert_eq!(outcome(0, &["unavailable"]), Err("unavailable".into()));
     }
 
     #[test]

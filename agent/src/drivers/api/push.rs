@@ -4,12 +4,7 @@
 //! the image from that manager. Only then is the image's name added to the replicated state. So a
 //! named image survives the loss of a node, provided that one other manager has copied it.
 
-use super::{
-    Api,
-    authorizer::denied,
-    build::{Build, write},
-    tasks::logs::Replies,
-};
+use super::{Api, authorizer::denied, build::Build, tasks::logs::Replies};
 use crate::drivers::{
     artifacts::chunks,
     images::{Blob, ImageName, ImageStoreError, NewImage},
@@ -233,7 +228,10 @@ impl Push {
             bytes,
             architectures: image.architectures.clone(),
         };
-        let index = write(&self.api, self.sender.as_deref(), Op::ImageSet(set)).await?;
+        let index = self
+            .api
+            .write_in_stream(&Principal::Admin, self.sender.as_deref(), Op::ImageSet(set))
+            .await?;
         if let Some(announced) = self.resumable {
             self.api.images.discard_upload(announced).await;
         }
@@ -281,7 +279,7 @@ impl Push {
     /// `docker save` still writes the whole image, and before Docker 25 each skipped layer passes
     /// through `TMPDIR`. An archive that is compressed as a whole is sent in full.
     async fn related_images(&self) -> Result<Vec<Digest>, Status> {
-        let mut images = self.api.leaders_status(Principal::Admin).await?.images;
+        let mut images = self.api.status_in_stream(&Principal::Admin).await?.images;
         images.retain(|image| owner(&image.name) == owner(&self.name));
         images.sort_by_key(|image| (image.name != self.name, Reverse(image.pushed_ms)));
         Ok(images.iter().take(RELATED_MAX).filter_map(|image| image.digest.parse().ok()).collect())

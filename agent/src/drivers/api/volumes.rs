@@ -22,10 +22,7 @@ use disco_model::{
 };
 use futures_lite::{StreamExt, future, stream};
 use proto::{
-    v1::{
-        self, forward_reply::Reply, forward_request::Request as Wire, volume_input::Input as In,
-        volume_output::Output as Out, write_request::Op,
-    },
+    v1::{self, volume_input::Input as In, volume_output::Output as Out, write_request::Op},
     wire::{
         from_proto,
         refusal::{refuse, wrong_reply},
@@ -377,7 +374,7 @@ async fn import(
     pieces: RequestStream,
 ) -> Result<v1::VolumeData, Status> {
     let import_id = u64::from_be_bytes(disco_pki::random_bytes());
-    let status = api.leaders_status(principal.clone()).await?;
+    let status = api.status_in_stream(&principal).await?;
     let (node, address) = if request.node.is_empty() {
         default_node(&status, &request.name)?
     } else {
@@ -390,10 +387,10 @@ async fn import(
         import: import_id,
         replace,
     };
-    write(&api, principal.clone(), sender, Op::VolumeImport(begin)).await?;
+    api.write_in_stream(&principal, sender, Op::VolumeImport(begin)).await?;
 
     // Look up the volume that the cluster has created for this import, and fill it.
-    let status = api.leaders_status(principal.clone()).await?;
+    let status = api.status_in_stream(&principal).await?;
     let new_volume = status.given_up_volumes.iter().find(|volume| volume.import == Some(import_id));
     let v1::Volume { number, size, .. } =
         *new_volume.ok_or_else(|| refuse("not_found", "the new volume was deleted meanwhile"))?;
@@ -414,14 +411,14 @@ async fn import(
     let result = match uploaded {
         Ok(data) => {
             let restore = v1::VolumeRestore { number, replace, import: Some(import_id) };
-            write(&api, principal.clone(), sender, Op::VolumeRestore(restore)).await.map(|()| data)
+            api.write_in_stream(&principal, sender, Op::VolumeRestore(restore)).await.map(|_| data)
         }
         Err(status) => Err(status),
     };
     if result.is_err()
-        && let Err(error) =
-            write(&api, principal.clone(), sender, Op::VolumeDelete(v1::VolumeDelete { number }))
-                .await
+        && let Err(error) = api
+            .write_in_stream(&principal, sender, Op::VolumeDelete(v1::VolumeDelete { number }))
+            .await
     {
         log::warn!("cannot yet delete the data of a failed import: {}", error.message());
     }
@@ -446,31 +443,12 @@ async fn until_usable(
             return Ok(());
         }
         async_io::Timer::after(Duration::from_secs(1)).await;
-        status = api.leaders_status(principal.clone()).await?;
+        status = api.status_in_stream(principal).await?;
     }
     Err(refuse(
         "unavailable",
         format!("the new volume's disk is not ready: {}", status.problems.join("; ")),
     ))
-}
-
-/// Has the leader apply `op` with the rights of `principal`. `sender` is the user's key, for the
-/// event log.
-async fn write(
-    api: &Arc<Api>,
-    principal: Principal,
-    sender: Option<&[u8]>,
-    op: Op,
-) -> Result<(), Status> {
-    let write = v1::WriteRequest {
-        client: u64::from_be_bytes(disco_pki::random_bytes()),
-        sequence: 1,
-        op: Some(op),
-    };
-    match api.route_to_leader_with_sender(principal, sender, Wire::Write(write)).await? {
-        Reply::Write(_) => Ok(()),
-        _ => Err(wrong_reply()),
-    }
 }
 
 /// Returns the id and the address of the node that gets the imported `volume` if the user names
