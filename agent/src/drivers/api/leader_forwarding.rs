@@ -111,13 +111,21 @@ impl Api {
         }
     }
 
+    /// Repeats `attempt` while its answer is `unavailable`, as it is when the leader steps down. A
+    /// client does that with its own requests, but it cannot send a stream again.
+    pub(super) async fn through_election<T, F: Future<Output = Result<T, Status>>>(
+        attempt: impl FnMut() -> F,
+    ) -> Result<T, Status> {
+        repeat_while_unavailable(ELECTION_WAIT, attempt).await
+    }
+
     /// Like [`Api::leaders_status`], in the middle of a push, a build or an import. It outlasts an
-    /// election; see [`through_election`].
+    /// election.
     pub(super) async fn status_in_stream(
         &self,
         principal: &Principal,
     ) -> Result<v1::Status, Status> {
-        through_election(ELECTION_WAIT, || self.leaders_status(principal.clone())).await
+        Self::through_election(|| self.leaders_status(principal.clone())).await
     }
 
     /// Has the leader apply `op` in the middle of a push, a build or an import, and returns the
@@ -132,7 +140,7 @@ impl Api {
         let client = u64::from_be_bytes(disco_pki::random_bytes());
         let write = Wire::Write(v1::WriteRequest { client, sequence: 1, op: Some(op) });
         let attempt = || self.route_to_leader_with_sender(principal.clone(), sender, write.clone());
-        match through_election(ELECTION_WAIT, attempt).await? {
+        match Self::through_election(attempt).await? {
             Reply::Write(reply) => Ok(reply.index),
             _ => Err(refusal::wrong_reply()),
         }
@@ -328,9 +336,7 @@ impl Api {
     }
 }
 
-/// Repeats `attempt` for up to `wait` while its answer is `unavailable`, as it is when the leader
-/// steps down. A client does that with its own requests, but it cannot send a stream again.
-async fn through_election<T, F: Future<Output = Result<T, Status>>>(
+async fn repeat_while_unavailable<T, F: Future<Output = Result<T, Status>>>(
     wait: Duration,
     mut attempt: impl FnMut() -> F,
 ) -> Result<T, Status> {
@@ -338,10 +344,10 @@ async fn through_election<T, F: Future<Output = Result<T, Status>>>(
     loop {
         match attempt().await {
             Err(status) if RefusalCode::Unavailable.is_in(&status) && Instant::now() < deadline => {
+                async_io::Timer::after(PAUSE).await;
             }
             result => return result,
         }
-        async_io::Timer::after(PAUSE).await;
     }
 }
 
@@ -440,8 +446,8 @@ mod tests {
                 let answer = codes.next().map_or(Ok(()), |code| Err(refusal::refuse(code, "")));
                 std::future::ready(answer)
             };
-            let result = smol::block_on(through_election(Duration::from_secs(wait_s), attempt));
-            result.map_err(|status| refusal::code_of(&status).to_owned())
+            let repeated = repeat_while_unavailable(Duration::from_secs(wait_s), attempt);
+            smol::block_on(repeated).map_err(|status| refusal::code_of(&status).to_owned())
         };
         assert_eq!(outcome(600, &["unavailable", "unavailable"]), Ok(()));
         assert_eq!(outcome(600, &["unavailable", "denied"]), Err("denied".into()));

@@ -40,9 +40,10 @@ pub(crate) async fn serve_on_any_node(
     silence: Option<Duration>,
 ) -> Result<ExecReplies, Status> {
     let (start, options) = start_of(&mut input).await?;
-    // `unreachable` says why the leader cannot connect to the task's node, if it cannot.
+    // The client cannot retry after an election, because it cannot tell whether the program has
+    // started. `unreachable` says why the leader cannot connect to the task's node, if it cannot.
     let FoundTask { task, node, address, unreachable } =
-        find_waiting_for_leader(api, principal, &start.task).await?;
+        Api::through_election(|| find(api, principal.clone(), &start.task)).await?;
     let start = v1::ExecStart { task, ..start };
     if node == api.node {
         return run(api, start, options, input).await;
@@ -189,31 +190,6 @@ async fn start_of(
         return Err(refuse("invalid", "`command` is empty"));
     }
     Ok((start, ExecOptions { user, is_detached }))
-}
-
-/// Looks up the task in which to run a program, by the `name` that the user gave. If the cluster
-/// has no leader at the moment, as during an election, retries for up to 10 seconds.
-///
-/// The client could not retry by itself, because it cannot tell whether the program has started.
-async fn find_waiting_for_leader(
-    api: &Api,
-    principal: Principal,
-    name: &str,
-) -> Result<FoundTask, Status> {
-    const LEADER_WAIT: Duration = Duration::from_secs(10);
-    const PAUSE: Duration = Duration::from_millis(100);
-
-    let began = std::time::Instant::now();
-    loop {
-        match find(api, principal.clone(), name).await {
-            Err(status)
-                if refusal::code_of(&status) == "unavailable" && began.elapsed() < LEADER_WAIT =>
-            {
-                async_io::Timer::after(PAUSE).await;
-            }
-            result => return result,
-        }
-    }
 }
 
 /// Finds a running or sleeping task, and its node. `name` names a task or a service. Among a
