@@ -383,7 +383,10 @@ impl Daemon {
     /// out values that also change without an attack.
     pub fn picture(&self) -> String {
         use v1::{read_reply::Result as Reply, read_request::Query};
-        let status = self.status().expect("the node knows the leader");
+        // The leader records a node's architecture a moment after the node is ready.
+        let status = self.until("each ready node has an architecture", |status| {
+            status.nodes.iter().all(|node| node.state != "ready" || !node.architecture.is_empty())
+        });
         let Some(Reply::Tokens(tokens)) = self
             .read(false, Query::Tokens(v1::TokenList {}))
             .expect("the node knows the leader")
