@@ -163,7 +163,7 @@ impl Build {
             // Poll less often the longer the wait lasts.
             Timer::after((started_at.elapsed() / 8).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX))
                 .await;
-            let status = self.api.status_in_stream(&Principal::Admin).await?;
+            let status = self.api.leaders_status(Principal::Admin).await?;
             let service = status
                 .services
                 .iter()

@@ -56,8 +56,8 @@ impl Api {
     }
 
     /// Has the leader answer `request` on behalf of `principal`, forwarding it if this node is not
-    /// the leader. Retries for up to `REQUEST_TIMEOUT_MS` while the leader changes or is
-    /// unreachable.
+    /// the leader. Retries for up to `REQUEST_TIMEOUT_MS` while another node leads or the leader is
+    /// unreachable. The leader's own `unavailable` is returned at once.
     ///
     /// `sender` is the key of the person who asked for a write, so that its events can name them.
     pub(crate) async fn route_to_leader_with_sender(
@@ -95,37 +95,22 @@ impl Api {
         }
     }
 
-    /// Returns the state of the cluster as the leader knows it.
+    /// Returns the state of the cluster as the leader knows it. It outlasts an election, because
+    /// most callers serve a stream; see [`through_election`].
     ///
     /// # Errors
     /// As [`Api::route_to_leader`].
     pub(crate) async fn leaders_status(&self, principal: Principal) -> Result<v1::Status, Status> {
         let query = v1::read_request::Query::Status(v1::StatusQuery {});
         let read = Wire::Read(v1::ReadRequest { stale: false, query: Some(query) });
-        match self.route_to_leader(principal, read).await? {
+        let attempt = || self.route_to_leader(principal.clone(), read.clone());
+        match through_election(ELECTION_WAIT, attempt).await? {
             Reply::Read(v1::ReadReply {
                 result: Some(v1::read_reply::Result::Status(status)),
                 ..
             }) => Ok(status),
             _ => Err(refusal::wrong_reply()),
         }
-    }
-
-    /// Repeats `attempt` while its answer is `unavailable`, as it is when the leader steps down. A
-    /// client does that with its own requests, but it cannot send a stream again.
-    pub(super) async fn through_election<T, F: Future<Output = Result<T, Status>>>(
-        attempt: impl FnMut() -> F,
-    ) -> Result<T, Status> {
-        repeat_while_unavailable(ELECTION_WAIT, attempt).await
-    }
-
-    /// Like [`Api::leaders_status`], in the middle of a push, a build or an import. It outlasts an
-    /// election.
-    pub(super) async fn status_in_stream(
-        &self,
-        principal: &Principal,
-    ) -> Result<v1::Status, Status> {
-        Self::through_election(|| self.leaders_status(principal.clone())).await
     }
 
     /// Has the leader apply `op` in the middle of a push, a build or an import, and returns the
@@ -140,7 +125,7 @@ impl Api {
         let client = u64::from_be_bytes(disco_pki::random_bytes());
         let write = Wire::Write(v1::WriteRequest { client, sequence: 1, op: Some(op) });
         let attempt = || self.route_to_leader_with_sender(principal.clone(), sender, write.clone());
-        match Self::through_election(attempt).await? {
+        match through_election(ELECTION_WAIT, attempt).await? {
             Reply::Write(reply) => Ok(reply.index),
             _ => Err(refusal::wrong_reply()),
         }
@@ -336,7 +321,9 @@ impl Api {
     }
 }
 
-async fn repeat_while_unavailable<T, F: Future<Output = Result<T, Status>>>(
+/// Repeats `attempt` for up to `wait` while its answer is `unavailable`, as it is when the leader
+/// steps down. A client does that with its own requests, but it cannot send a stream again.
+async fn through_election<T, F: Future<Output = Result<T, Status>>>(
     wait: Duration,
     mut attempt: impl FnMut() -> F,
 ) -> Result<T, Status> {
@@ -446,7 +433,7 @@ mod tests {
                 let answer = codes.next().map_or(Ok(()), |code| Err(refusal::refuse(code, "")));
                 std::future::ready(answer)
             };
-            let repeated = repeat_while_unavailable(Duration::from_secs(wait_s), attempt);
+            let repeated = through_election(Duration::from_secs(wait_s), attempt);
             smol::block_on(repeated).map_err(|status| refusal::code_of(&status).to_owned())
         };
         assert_eq!(outcome(600, &["unavailable", "unavailable"]), Ok(()));

@@ -279,7 +279,7 @@ impl Push {
     /// `docker save` still writes the whole image, and before Docker 25 each skipped layer passes
     /// through `TMPDIR`. An archive that is compressed as a whole is sent in full.
     async fn related_images(&self) -> Result<Vec<Digest>, Status> {
-        let mut images = self.api.status_in_stream(&Principal::Admin).await?.images;
+        let mut images = self.api.leaders_status(Principal::Admin).await?.images;
         images.retain(|image| owner(&image.name) == owner(&self.name));
         images.sort_by_key(|image| (image.name != self.name, Reverse(image.pushed_ms)));
         Ok(images.iter().take(RELATED_MAX).filter_map(|image| image.digest.parse().ok()).collect())

@@ -374,7 +374,7 @@ async fn import(
     pieces: RequestStream,
 ) -> Result<v1::VolumeData, Status> {
     let import_id = u64::from_be_bytes(disco_pki::random_bytes());
-    let status = api.status_in_stream(&principal).await?;
+    let status = api.leaders_status(principal.clone()).await?;
     let (node, address) = if request.node.is_empty() {
         default_node(&status, &request.name)?
     } else {
@@ -390,7 +390,7 @@ async fn import(
     api.write_in_stream(&principal, sender, Op::VolumeImport(begin)).await?;
 
     // Look up the volume that the cluster has created for this import, and fill it.
-    let status = api.status_in_stream(&principal).await?;
+    let status = api.leaders_status(principal.clone()).await?;
     let new_volume = status.given_up_volumes.iter().find(|volume| volume.import == Some(import_id));
     let v1::Volume { number, size, .. } =
         *new_volume.ok_or_else(|| refuse("not_found", "the new volume was deleted meanwhile"))?;
@@ -443,7 +443,7 @@ async fn until_usable(
             return Ok(());
         }
         async_io::Timer::after(Duration::from_secs(1)).await;
-        status = api.status_in_stream(principal).await?;
+        status = api.leaders_status(principal.clone()).await?;
     }
     Err(refuse(
         "unavailable",

@@ -40,10 +40,8 @@ pub(crate) async fn serve_on_any_node(
     silence: Option<Duration>,
 ) -> Result<ExecReplies, Status> {
     let (start, options) = start_of(&mut input).await?;
-    // The client cannot retry after an election, because it cannot tell whether the program has
-    // started. `unreachable` says why the leader cannot connect to the task's node, if it cannot.
-    let FoundTask { task, node, address, unreachable } =
-        Api::through_election(|| find(api, principal.clone(), &start.task)).await?;
+    // `unreachable` says why the leader cannot connect to the task's node, if it cannot.
+    let FoundTask { task, node, address, unreachable } = find(api, principal, &start.task).await?;
     let start = v1::ExecStart { task, ..start };
     if node == api.node {
         return run(api, start, options, input).await;
