@@ -327,7 +327,7 @@ declare class Cluster {
    * A path like "/mnt/usb/disco" is a folder on a second disk of each volume's own node.
    * `endpoint`: the URL of the S3 service; default: Amazon's service in `region`. `region`: default "us-east-1".
    * `key`: a secret that contains ACCESS_KEY_ID:SECRET_ACCESS_KEY; default secret("s3").
-   * `rate`: the speed limit of each backup, in bytes/s; default "20MiB", but none if you or an update wait for the backup.
+   * `rate`: the speed limit of each backup, in bytes/s; default "20MiB", but none for a backup that you or an update start.
    * `keep`: how long backups stay, unless disk space runs out (docs/reference/backups.md); default "60d", from "1d" to "366d".
    * `verify`: all of a repository is verified within this time; default "7d", and "62d" in a bucket.
    */

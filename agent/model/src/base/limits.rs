@@ -515,7 +515,7 @@ pub(crate) const COPY_EVERY_MS_MIN: u64 = 60_000;
 /// `backup.every` of feature level 7.
 pub const COPY_OFTEN_MS: u64 = 900_000;
 /// The default and minimum values for `rate` in cluster.js, which limits the bytes that a backup
-/// transfers per second.
+/// transfers per second. The default applies only to routine backups and standbys.
 pub const COPY_RATE: u64 = 20 << 20;
 pub(crate) const COPY_RATE_MIN: u64 = 64 << 10;
 /// Maximum length of a node's time zone rule.

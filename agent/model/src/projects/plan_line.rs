@@ -364,7 +364,7 @@ impl PlannedChange {
                     format!(", verified within {}", rough_duration(ms))
                 });
                 format!(
-                    "to {to}, at most {} a second, kept for {}{verified}",
+                    "to {to}, routine ones at most {} a second, kept for {}{verified}",
                     size(*rate),
                     rough_duration(*kept_ms)
                 )

@@ -42,7 +42,8 @@ pub struct BackupOptions {
     /// Where the backups go; `None`: to `folder`, or else to another node.
     #[n(1)]
     pub bucket: Option<Bucket>,
-    /// The maximum transfer rate of one backup, in bytes per second; `None`: `limits::COPY_RATE`.
+    /// The maximum transfer rate of one backup, in bytes per second. `None`: `limits::COPY_RATE`,
+    /// unless a person or an update waits for the backup when it begins.
     #[n(2)]
     pub rate: Option<u64>,
     /// The minimum time for which backups are kept; `None`: `limits::COPIES_KEPT_MS`.

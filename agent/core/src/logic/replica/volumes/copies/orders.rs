@@ -263,7 +263,7 @@ fn backup_order(
 
     // The default rate keeps routine backups in the background. It does not hold up a person, an
     // update or a stopped service.
-    let is_awaited = !target.is_automatic || is_awaited_by_update || state.is_in_last_pass(name);
+    let is_awaited = !target.is_automatic || is_awaited_by_update;
     let default_rate = (!is_awaited).then_some(COPY_RATE);
 
     // Each of these features is off until the whole cluster runs the release that introduced it.
