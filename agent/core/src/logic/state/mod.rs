@@ -9,6 +9,7 @@
 //! must never change, and a new rule waits for `State::allows`. All other methods of `State`, such
 //! as the queries for the status and the plan, may change freely. The two groups are in separate
 //! `impl` blocks, whose doc comments say which is which. The test program `house` checks that.
+//! Helpers and other types' methods that a frozen method calls are frozen too, without a label.
 
 mod apply;
 mod authors;

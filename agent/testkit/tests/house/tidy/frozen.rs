@@ -4,7 +4,9 @@
 //! methods that replay the log, and compares what it reaches with these labels.
 //!
 //! It reads formatted source, and knows no types. So `value.name(…)` counts as a call of every
-//! method with that name, and a method may be labelled as frozen only because of a namesake.
+//! method with that name, and a method may be labelled as frozen only because of a namesake. It
+//! misses a free function that is imported by a glob or under another name, or that only a
+//! constant names.
 
 use super::{Source, assert_none, circles::tokens, sources};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -190,7 +192,7 @@ fn replay_calls_exactly_the_frozen_methods_of_the_state() {
 }
 
 #[test]
-fn a_call_from_replay_is_found_however_it_is_written() {
+fn a_call_from_replay_is_found_in_each_usual_form() {
     let with_body = |body: &str| {
         let text = format!(
             "{FROZEN}\nimpl State {{\n    fn apply(&mut self) {{\n        {body};\n    }}\n}}\n\
