@@ -389,7 +389,7 @@ files as they are.",
                 "the volume has lost its data on purpose: let the older backups expire",
             ),
         ],
-        summary: "back up a volume now, to another node or to the bucket in cluster.js",
+        summary: "back up a volume now, to its destination",
         about: "Use this command for an extra backup, for example before a risky change. NAME may also be the path of a bind mount, like
 /mnt/photos.
 
