@@ -265,6 +265,16 @@ def errors_and_known_differences_name_their_line(s: Ship) -> None:
         says(warnings[line], words)
 
 
+def folders_above_a_mount_get_another_second_and_only_new_ones_wait(s: Ship) -> None:
+    traced = "/dev/pipes/busybox sh -x /dev/pipes/touch-above"
+    steps = [
+        "RUN mkdir /new; before=$(stat -c %Y /new); /dev/pipes/touch-above /new/cache; [ $(stat -c %Y /new) != $before ]",
+        f"RUN mkdir /old; touch -d 2020-01-01 /old; {traced} /old/cache 2>/trace; grep 'touch -c /old' /trace && ! grep sleep /trace",
+    ]
+    s.files({"Dockerfile": "\n".join([f"FROM {BASE}", *steps, 'CMD ["serve"]'])})
+    s.apply(web())
+
+
 def root_of_a_build_is_an_ordinary_user_of_the_node(s: Ship) -> None:
     # The kernel's files belong to root of the node. No step may make a device.
     steps = "RUN touch /own; chown 70000:7 /own; if [ -O /proc/version ]; then echo root; else echo user; fi >/who; ! mknod /null c 1 3"
@@ -395,6 +405,7 @@ TOGETHER = [
     a_build_that_a_person_asks_for_reaches_the_service,
     a_node_gets_only_what_the_steps_copy,
     errors_and_known_differences_name_their_line,
+    folders_above_a_mount_get_another_second_and_only_new_ones_wait,
 ]
 ALONE = [
     a_node_keeps_the_folder_and_a_sound_cache,
