@@ -117,8 +117,8 @@ pub(crate) enum Message {
     LinksOpened(TaskNumber),
     /// The switch and the name server know these tasks of this node.
     NetworkReady(BTreeSet<TaskNumber>),
-    /// A `discod links` has begun or ceased to need the switch.
-    SwitchNeeded(bool),
+    /// A `discod links` has ceased to use the switch.
+    SwitchReleased,
     /// Sent a few seconds after a container or a `discod links` has left the switch.
     RemoveSwitchIfUnused,
     /// The result of a health check of this task: the reason for a failure, or `None` if the check

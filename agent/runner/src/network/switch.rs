@@ -48,8 +48,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 const HALF_CLOSED_INTERVAL: Duration = Duration::from_secs(50);
 
 /// Serves the connection over which `discod links` configures the switch, the network namespace
-/// that routes the containers' packets. Tells the runner's main loop that the switch is needed for
-/// as long as the connection is open.
+/// that routes the containers' packets. The switch stays for as long as the connection is open.
 pub(crate) async fn serve(
     stream: &Async<UnixStream>,
     switch_address: Ipv4Address,
@@ -57,9 +56,10 @@ pub(crate) async fn serve(
     switch: &SharedSwitch,
     messages: &Sender<Message>,
 ) -> io::Result<()> {
-    let _ = messages.send(Message::SwitchNeeded(true)).await;
+    switch.add_user();
     let result = apply_routing_updates(stream, switch_address, host, switch, messages).await;
-    let _ = messages.send(Message::SwitchNeeded(false)).await;
+    switch.remove_user();
+    let _ = messages.send(Message::SwitchReleased).await;
     result
 }
 

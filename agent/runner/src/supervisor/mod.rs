@@ -11,7 +11,7 @@ mod starting;
 mod watcher;
 
 use crate::{
-    container::network::switch::{SharedSwitch, Switch},
+    container::network::switch::SharedSwitch,
     health::first_response,
     message::{self, Message, Shutdown, StopCause},
     record::{StopRequest, TaskFile},
@@ -91,8 +91,6 @@ pub(crate) struct Supervisor {
     /// Counts the tasks and background jobs that were started, to detect activity during a wait.
     starts: u64,
     switch: SharedSwitch,
-    /// How many `discod links` processes need the node's container network (the switch).
-    network_users: usize,
     /// The tasks that the container network and its DNS server know, so that their programs may
     /// start.
     network_ready_tasks: BTreeSet<TaskNumber>,
@@ -133,7 +131,6 @@ impl Supervisor {
             has_node_id_changed: false,
             starts: 0,
             switch,
-            network_users: 0,
             network_ready_tasks: BTreeSet::new(),
             limit_problems: ShareProblem::default(),
             disk_usage_watcher: None,
@@ -248,12 +245,11 @@ impl Supervisor {
                 // The containers' network, which is removed once nothing uses it.
                 Message::LinksOpened(number) => self.let_program_start(number),
                 Message::NetworkReady(tasks) => self.set_network_ready_tasks(tasks),
-                Message::SwitchNeeded(true) => self.network_users += 1,
-                Message::SwitchNeeded(false) => self.remove_network_user(),
-                Message::RemoveSwitchIfUnused if self.network_users == 0 => {
-                    self.switch.with(Switch::remove_if_empty).await
+                Message::SwitchReleased => {
+                    self.send_later(IDLE_TIMEOUT, Message::RemoveSwitchIfUnused);
+                    self.schedule_exit_if_idle();
                 }
-                Message::RemoveSwitchIfUnused => {}
+                Message::RemoveSwitchIfUnused => self.switch.remove_if_unused().await,
 
                 // The node and the runner itself.
                 Message::DiskUsageMeasured { connection, is_full }
@@ -298,14 +294,6 @@ impl Supervisor {
             self.let_program_start(*number);
         }
         self.network_ready_tasks = tasks;
-    }
-
-    /// Notes that a process no longer needs the container network. The network is removed later if
-    /// nothing else uses it.
-    fn remove_network_user(&mut self) {
-        self.network_users -= 1;
-        self.send_later(IDLE_TIMEOUT, Message::RemoveSwitchIfUnused);
-        self.schedule_exit_if_idle();
     }
 
     /// Returns why the main loop must end now, or `None` if it continues.
@@ -494,7 +482,7 @@ impl Supervisor {
             self.switch.with(move |switch| switch.unplug(number).map(|()| switch.exists()));
         match unplugged.await {
             Ok(switch_exists) => {
-                if switch_exists && self.network_users == 0 {
+                if switch_exists && !self.switch.has_users() {
                     self.send_later(IDLE_TIMEOUT, Message::RemoveSwitchIfUnused);
                 }
             }
@@ -516,7 +504,7 @@ impl Supervisor {
         // While the disk limit is exceeded, keep measuring, to tell the daemon when there is space
         // again.
         let awaits_disk_space = self.limit_problems.is_full && self.daemon.is_some();
-        let is_network_needed = self.network_users > 0 && !self.has_node_id_changed;
+        let is_network_needed = self.switch.has_users() && !self.has_node_id_changed;
         let has_work = !self.running.is_empty() || self.background_jobs > 0;
         !awaits_disk_space && !is_network_needed && !has_work
     }

@@ -50,7 +50,10 @@ use std::{
     net::{IpAddr, Ipv4Addr},
     os::fd::OwnedFd,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 /// The interfaces: to the machine, to other nodes, and the beginnings of the names for containers.
@@ -72,7 +75,12 @@ pub(in crate::container) struct ConnectedContainer {
 }
 
 #[derive(Clone)]
-pub(crate) struct SharedSwitch(Arc<Mutex<Switch>>, SwitchProblem);
+pub(crate) struct SharedSwitch {
+    switch: Arc<Mutex<Switch>>,
+    trouble: SwitchProblem,
+    /// How many `discod links` processes have the switch's descriptors, or are about to get them.
+    users: Arc<AtomicUsize>,
+}
 
 /// What keeps the containers from the network. It has its own lock, because work on the switch can
 /// take seconds.
@@ -91,15 +99,15 @@ impl SharedSwitch {
             trouble: trouble.clone(),
             ..Switch::default()
         };
-        SharedSwitch(Arc::new(Mutex::new(switch)), trouble)
+        SharedSwitch { switch: Arc::new(Mutex::new(switch)), trouble, users: Arc::default() }
     }
 
     pub(crate) fn trouble(&self) -> Option<String> {
-        self.1.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub(in crate::container) fn lock(&self) -> MutexGuard<'_, Switch> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.switch.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Does `work` on a helper thread.
@@ -109,6 +117,32 @@ impl SharedSwitch {
     ) -> T {
         let switch = self.clone();
         disco_os::helpers::unblock(move || work(&mut switch.lock())).await
+    }
+
+    /// Keeps the switch until `remove_user` is called. Call this before `Switch::descriptors`.
+    pub(crate) fn add_user(&self) {
+        self.users.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub(crate) fn remove_user(&self) {
+        self.users.fetch_sub(1, Ordering::SeqCst);
+    }
+
+    pub(crate) fn has_users(&self) -> bool {
+        self.users.load(Ordering::SeqCst) > 0
+    }
+
+    /// Removes the switch, unless it has a user or a container. The users are counted under the
+    /// switch's lock: one that came just before the removal would otherwise keep the descriptors of
+    /// a switch that is gone, and serve neither DNS nor packets in the next one.
+    pub(crate) async fn remove_if_unused(&self) {
+        let shared = self.clone();
+        self.with(move |switch| {
+            if !shared.has_users() {
+                switch.remove_if_empty();
+            }
+        })
+        .await
     }
 }
 
