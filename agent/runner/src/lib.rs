@@ -282,7 +282,9 @@ impl PreparedRunner {
 
         listener.set_nonblocking(true)?;
         let listener = Async::new_nonblocking(listener)?;
-        let shared = Shared { daemon, layers, switch, guard, lease, spawner, messages };
+        let open_requests = supervisor.open_requests.clone();
+        let shared =
+            Shared { daemon, layers, switch, guard, lease, spawner, messages, open_requests };
         serve_until_exit(&mut supervisor, &inbox, &listener, shared, &lock, &output, folder).await;
         Ok(())
     }

@@ -48,7 +48,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 const HALF_CLOSED_INTERVAL: Duration = Duration::from_secs(50);
 
 /// Serves the connection over which `discod links` configures the switch, the network namespace
-/// that routes the containers' packets. The switch stays for as long as the connection is open.
+/// that routes the containers' packets. The switch counts as used while the connection is open.
 pub(crate) async fn serve(
     stream: &Async<UnixStream>,
     switch_address: Ipv4Address,

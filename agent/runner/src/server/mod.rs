@@ -55,6 +55,8 @@ pub(super) struct Shared {
     pub(super) lease: Arc<lease::NodeLease>,
     pub(super) spawner: Arc<Executor<'static>>,
     pub(super) messages: Sender<Message>,
+    /// See `Supervisor::open_requests`.
+    pub(super) open_requests: Arc<()>,
 }
 
 /// Accepts connections for ever, and serves each one from root or the daemon's user in a task of
@@ -87,14 +89,23 @@ fn is_allowed(stream: &Async<UnixStream>, daemon: u32) -> bool {
 }
 
 /// Waits for a connection's first request, and serves it. The daemon holds a silent connection for
-/// each task whose image it fetches, so nothing large is allocated before the request arrives.
+/// each task whose image it fetches, so nothing large is allocated before the request arrives. Such
+/// a connection keeps an idle runner from exiting, and so does a request that is being served.
 async fn await_request(connection: u64, stream: Async<UnixStream>, shared: Shared) {
+    let mut open_request = Some(Arc::downgrade(&shared.open_requests));
     let serving = match disco_os::frame::receive::<Request>(&mut &stream).await {
-        Ok(Some(request)) => Box::pin(serve(connection, stream, request, shared)),
+        Ok(Some(request)) => {
+            // These connections can last for as long as the node runs.
+            if matches!(request, Request::Hello(_) | Request::Link(_) | Request::Docker { .. }) {
+                open_request = None;
+            }
+            Box::pin(serve(connection, stream, request, shared))
+        }
         Ok(None) => return,
         Err(error) => return log_broken_connection(&error),
     };
-    serving.await
+    serving.await;
+    drop(open_request);
 }
 
 /// Serves one connection to the runner's socket. The first `request` determines what the connection
@@ -107,7 +118,7 @@ async fn await_request(connection: u64, stream: Async<UnixStream>, shared: Share
 /// A future is as large as its largest branch, and hundreds of small requests can arrive together.
 /// So the large branches are boxed.
 async fn serve(connection: u64, stream: Async<UnixStream>, request: Request, shared: Shared) {
-    let Shared { daemon, layers, switch, guard, lease, spawner, messages } = shared;
+    let Shared { daemon, layers, switch, guard, lease, spawner, messages, .. } = shared;
     let stream = Arc::new(stream);
     let result = match request {
         Request::Hello(node) => {

@@ -85,6 +85,11 @@ pub(crate) struct Supervisor {
     pending_upgrade: Option<UpgradeRequest>,
     /// Whether the runner ends when it has nothing to do.
     exits_when_idle: bool,
+    /// The runner exits after its queued messages, if it is still idle then.
+    is_exit_due: bool,
+    /// Each connection holds a `Weak` of this until its request has been served. That postpones the
+    /// exit of an idle runner.
+    pub(crate) open_requests: Arc<()>,
     /// Set if a daemon has connected whose node id differs from that of this runner's tasks. The
     /// runner then ends as soon as its tasks have ended, and the daemon starts a new runner.
     has_node_id_changed: bool,
@@ -128,6 +133,8 @@ impl Supervisor {
             exec_cancellation: async_channel::bounded(1),
             pending_upgrade: None,
             exits_when_idle: node.is_some(),
+            is_exit_due: false,
+            open_requests: Arc::default(),
             has_node_id_changed: false,
             starts: 0,
             switch,
@@ -161,9 +168,7 @@ impl Supervisor {
                 {
                     self.daemon = None;
                     self.daemon_disconnected_at = Some(Instant::now());
-                    if self.exits_when_idle && self.is_idle() {
-                        return StopCause::Idle;
-                    }
+                    self.is_exit_due = self.exits_when_idle;
                 }
                 Message::DaemonDisconnected { .. } => {}
 
@@ -261,17 +266,21 @@ impl Supervisor {
                 Message::UpgradeRequested(request) => self.queue_upgrade(request),
                 Message::UpgradeTimedOut => self.refuse_overdue_upgrade().await,
                 Message::ShutDown(stage) => self.shutdown = self.shutdown.max(Some(stage)),
-                Message::Idle { starts } if self.starts == starts && self.is_idle() => {
-                    return StopCause::Idle;
+                Message::Idle { starts } if self.starts != starts => {}
+                Message::Idle { .. } if Arc::weak_count(&self.open_requests) > 0 => {
+                    self.schedule_exit_if_idle()
                 }
-                Message::Idle { .. } => {}
+                Message::Idle { .. } => self.is_exit_due = true,
             }
 
             self.carry_out_queued_calls().await;
             if self.is_shutting_down() {
                 self.stop_for_shutdown().await;
             }
-            if let Some(cause) = self.take_stop_cause() {
+            // A job that has already begun may be announced by a message that is still queued.
+            if messages.is_empty()
+                && let Some(cause) = self.take_stop_cause()
+            {
                 return cause;
             }
         }
@@ -299,9 +308,9 @@ impl Supervisor {
     /// Returns why the main loop must end now, or `None` if it continues.
     fn take_stop_cause(&mut self) -> Option<StopCause> {
         // If the machine has become another node, the daemon waits to start a new runner.
-        let can_make_way_for_new_runner = self.has_node_id_changed && self.is_idle();
+        let wants_to_exit = std::mem::take(&mut self.is_exit_due) || self.has_node_id_changed;
         let is_shutdown_complete = self.is_shutting_down() && self.running.is_empty();
-        if can_make_way_for_new_runner || is_shutdown_complete {
+        if (wants_to_exit && self.is_idle()) || is_shutdown_complete {
             return Some(StopCause::Idle);
         }
         // Replacing the runner's binary would interrupt the background jobs.

@@ -7,6 +7,7 @@ mod device;
 mod disks;
 mod files;
 mod health;
+mod idle;
 mod inside;
 mod network;
 mod power_cuts;

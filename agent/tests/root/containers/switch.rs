@@ -1,7 +1,6 @@
-//! Stands in for `discod links`, so that a test's containers can use the node's switch, and tests
-//! how long the runner keeps the switch.
+//! Stands in for `discod links`, so that a test's containers can use the node's switch.
 
-use crate::containers::rig::{Ground, HOST, Rig, address_of};
+use crate::containers::rig::{Ground, Rig, address_of};
 use disco_model::{
     network::{
         switch::SwitchOrder,
@@ -9,18 +8,12 @@ use disco_model::{
     },
     services::{
         runner::{LinkAnswer, LinkRequest, Request, SOCKET},
-        task::{TaskCall, TaskNumber},
+        task::TaskNumber,
     },
 };
 use disco_os::{descriptor, frame};
 use smol::Async;
-use std::{
-    fs::{self, File},
-    io,
-    os::unix::net::UnixStream,
-    time::Duration,
-};
-use testkit::wait::{BOUND, until};
+use std::{io, os::unix::net::UnixStream};
 
 /// Where the `eth0` of containers leads.
 #[derive(Clone, Copy, PartialEq)]
@@ -49,9 +42,10 @@ impl Way {
 }
 
 /// Seats the tasks 1 to 3 as three services without links.
-async fn hold(ground: &Ground, host: &str) -> io::Result<UnixStream> {
+pub async fn hold(ground: &Ground, host: &str) -> io::Result<UnixStream> {
     let own = Ipv4Address(address_of(0).range().0 + 1);
-    let mut stream = ask(ground, LinkRequest::Switch { own, host: host.into() }).await?;
+    let mut stream =
+        ask(ground, Request::Link(LinkRequest::Switch { own, host: host.into() })).await?;
     assert_eq!(frame::receive(&mut stream).await?, Some(LinkAnswer::Switch { has_tun: true }));
     for _ in 0..5 {
         descriptor::receive(&stream).await?;
@@ -94,41 +88,9 @@ async fn hold(ground: &Ground, host: &str) -> io::Result<UnixStream> {
     stream.into_inner()
 }
 
-async fn ask(ground: &Ground, request: LinkRequest) -> io::Result<Async<UnixStream>> {
+/// Opens a connection to the runner, and sends its request.
+pub async fn ask(ground: &Ground, request: Request) -> io::Result<Async<UnixStream>> {
     let mut stream = Async::<UnixStream>::connect(ground.tasks().join(SOCKET)).await?;
-    frame::send(&mut stream, &Request::Link(request)).await?;
+    frame::send(&mut stream, &request).await?;
     Ok(stream)
-}
-
-#[test]
-fn a_busy_runner_removes_the_switch_only_if_nobody_has_taken_it_meanwhile() -> io::Result<()> {
-    /// A little longer than the runner keeps an unused switch.
-    const UNUSED_FOR: Duration = Duration::from_secs(12);
-
-    let ground = Ground::new();
-    let mut rig = Way::Switch.connect(&ground, HOST);
-    let has_switch = || ground.network.text("ip -o link").contains("disco");
-
-    // To forget this task, the runner's main loop must wait for the lock of its folder.
-    let (task, folder) = (TaskNumber(9), ground.tasks().join("9"));
-    fs::create_dir(&folder)?;
-    let lock = File::open(&folder)?;
-    lock.lock()?;
-
-    // The removal becomes due during that wait.
-    rig.switch = None;
-    std::thread::sleep(Duration::from_secs(1));
-    rig.call(TaskCall::Forget { number: task }, None);
-    std::thread::sleep(UNUSED_FOR);
-
-    rig.switch = Some(smol::block_on(hold(&ground, HOST))?);
-    drop(lock);
-    // This answer comes after the main loop has decided about the removal.
-    let mut question = smol::block_on(ask(&ground, LinkRequest::Find { task }))?;
-    smol::block_on(frame::receive::<LinkAnswer>(&mut question))?;
-    assert!(has_switch());
-
-    rig.switch = None;
-    until("the unused switch to be removed", BOUND, || (!has_switch()).then_some(()));
-    Ok(())
 }

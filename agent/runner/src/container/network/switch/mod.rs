@@ -78,7 +78,7 @@ pub(in crate::container) struct ConnectedContainer {
 pub(crate) struct SharedSwitch {
     switch: Arc<Mutex<Switch>>,
     trouble: SwitchProblem,
-    /// How many `discod links` processes have the switch's descriptors, or are about to get them.
+    /// How many connections of `discod links` have the switch's descriptors, or will get them.
     users: Arc<AtomicUsize>,
 }
 
@@ -119,7 +119,8 @@ impl SharedSwitch {
         disco_os::helpers::unblock(move || work(&mut switch.lock())).await
     }
 
-    /// Keeps the switch until `remove_user` is called. Call this before `Switch::descriptors`.
+    /// Keeps `remove_if_unused` from removing the switch, until `remove_user` is called. Call this
+    /// before `Switch::descriptors`.
     pub(crate) fn add_user(&self) {
         self.users.fetch_add(1, Ordering::SeqCst);
     }
@@ -132,9 +133,9 @@ impl SharedSwitch {
         self.users.load(Ordering::SeqCst) > 0
     }
 
-    /// Removes the switch, unless it has a user or a container. The users are counted under the
-    /// switch's lock: one that came just before the removal would otherwise keep the descriptors of
-    /// a switch that is gone, and serve neither DNS nor packets in the next one.
+    /// Removes the switch, unless it has a user or a container. The count is read under the
+    /// switch's lock: a user that came just before the removal would otherwise keep the descriptors
+    /// of a switch that is gone, and serve neither DNS nor packets in the next one.
     pub(crate) async fn remove_if_unused(&self) {
         let shared = self.clone();
         self.with(move |switch| {
