@@ -23,7 +23,7 @@ const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/rules/commands/
 /// The newest feature level that has been released, and the fingerprint of `commands.txt`. Both
 /// change only when a release is made. At that time, run `DISCO_RECORD=commands cargo test
 /// --workspace --locked --test rules commands` to add the lines of the new feature level.
-const RELEASED: (u32, u64) = (13, 0xfcb9_371f_e2bf_af89);
+const RELEASED: (u32, u64) = (14, 0x3e7c_9b76_fe66_92a4);
 
 const HOW_TO_ADD: &str = "\
 The last release cannot read a new command, a new field of an old command, or a new value of a field. Therefore:
