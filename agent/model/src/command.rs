@@ -41,7 +41,7 @@ use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// The feature level of this build.
-pub const FEATURE_LEVEL_MAX: u32 = 14;
+pub const FEATURE_LEVEL_MAX: u32 = 15;
 /// The feature level of clusters that were created before the state recorded it.
 pub const FEATURE_LEVEL_IMPLICIT: u32 = 5;
 
