@@ -45,6 +45,7 @@ export function configure(cluster) {
         names: true, compress: true, sticky: true, allow: ["192.0.2.0/24"], headers: { response: { server: "all" } }, timeout: "2m",
         ...from(9, { max_upload: "1MiB" }),
         ...from(13, { ignore_errors: true }),
+        ...from(14, { headers: { request: { "x-key": kind >= 14 && secret("password") } } }),
       },
     }),
     ...from(9, {
@@ -57,6 +58,7 @@ export function configure(cluster) {
     ...from(11, { memory: "64MiB", swap: "32MiB", oom_score_adj: 500 }),
     ...from(12, { ipv4_addresses: { back: "172.20.0.2" } }),
     ...from(13, { stop: { signal: "SIGPWR" } }),
+    ...from(14, { restart: "auto", update: { only: "site=trial" }, logs: { to: "syslog+tls://192.0.2.14:6514", addresses: false } }),
   });
   if (kind < 9) return;
 

@@ -348,6 +348,33 @@ fn the_folders_of_da991214_open_whole() {
     opens_whole("da991214", &[], has_hooks_and_a_moved_stack);
 }
 
+#[test]
+fn the_folders_of_5000ba0dc_open_whole() {
+    opens_whole("5000ba0dc", &[], |project| {
+        has_hooks_and_a_moved_stack(project);
+        has_uploads_that_follow_edits(project);
+    });
+}
+
+/// The folder's records of its uploads and variables still tell an edit from what was deployed.
+fn has_uploads_that_follow_edits(project: &Project) {
+    let site = project.path().join("site");
+    let disco = |words: &[&str]| {
+        let mut command = Command::new(programs::disco());
+        let output = command.current_dir(&site).env("DISCO_UPLOAD", "1").args(words).output();
+        let output = output.expect("disco starts");
+        assert!(output.status.success(), "{words:?}: {}", text(&output.stderr));
+        text(&output.stdout)
+    };
+    assert_eq!(disco(&["plan", "--json"]).trim(), "[]");
+
+    fs::write(site.join(".env"), "KEY=edited\n").expect("the disk works");
+    fs::remove_file(site.join("pages/photo")).expect("the file is stored");
+    disco(&["apply", "--yes"]);
+    let look = "echo $KEY; /busybox ls -A /pages";
+    assert_eq!(disco(&["exec", "web", "--", "/busybox", "sh", "-c", look]), "edited\nindex\n");
+}
+
 fn has_hooks_and_a_moved_stack(project: &Project) {
     project.ok(&["kv", "set", "ping", "after it"]);
     let calls = || project.ok(&["kv", "get", "pong"]);
