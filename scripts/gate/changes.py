@@ -36,7 +36,7 @@ SUBJECTS = {
         "project script agent/spec/ deploy build secret folder guestbook",
         "node:script:: cluster:declared:: cluster:projects:: containers:versions:: projects/ship projects/ship:deploy projects/scripting "
         "projects/sockets memprof:script memprof:hooks memprof:deploys sim:everyday sim:team manual/two-commands "
-        "manual/examples:guides-as-ci",
+        "manual/examples:guides-as-ci faults/random-edits",
     ),
     "services": Subject(
         "service task runner runtime container image health rollout drain namespace",

@@ -20,7 +20,7 @@ INDIVISIBLE = {
     *("compose/habits", "compose/ordinary-user", "compose/real-programs", "compose/screens", "compose/wordpress"),
     *("data/files", "data/total-loss", "data/years", "docker/docker-api", "docker/docker-user", "faults/random-user"),
     *("faults/random-data", "machines/node-image", "machines/own-servers", "machines/plain-image", "machines/round-trips"),
-    *("machines/share", "machines/smoke", "manual/fleet", "manual/tutorial", "manual/two-commands"),
+    *("machines/share", "machines/smoke", "faults/random-edits", "manual/fleet", "manual/tutorial", "manual/two-commands"),
 }
 # These programs compute the names of their scenes, so they check a name themselves. The option prints the names.
 LIST_OPTIONS = {"data/mirrors": "--help", "manual/examples": "--list"}

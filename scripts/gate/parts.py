@@ -332,6 +332,8 @@ FULL = [
     scenes("faults/drains", needs=["e2fsprogs"]),
     # Random edits, commands and boots on such servers, after which each task must find the markers in its volumes and folders.
     scenes("faults/random-data", "--seed 14 --histories 6 --together 3", needs=["e2fsprogs"]),
+    # The owner, a colleague and CI deploy random edits, and production must differ only by each edit.
+    scenes("faults/random-edits", "--seed 1 --histories 6", needs=["e2fsprogs", "git"]),
     # Installs nodes over SSH, then disconnects, repairs and removes them. Creates clusters in the test clouds, and kills processes along
     # the way. The machines are made of namespaces and have sshd, sudo and a service manager.
     Job(
@@ -465,6 +467,7 @@ LONG = [
     replace(longer("faults/random-user", f"--histories {os.environ.get('SEEDS', '60')}", like="faults/updates"), patient=True),
     replace(longer("faults/random-user:servers", "--form servers --histories 24", like="faults/updates"), patient=True),
     replace(longer("faults/random-data:long", f"--histories {os.environ.get('SEEDS', '200')}", after=["static"]), env=STATIC, patient=True),
+    replace(longer("faults/random-edits:long", f"--histories {os.environ.get('SEEDS', '200')}", after=["static"]), env=STATIC, patient=True),
     replace(longer("docker/docker-user", like="docker/from-docker"), patient=True),
     longer("machines/node-image:long", "--soak"),
     longer("projects/workloads", f"--kills {os.environ.get('KILLS', '10')}", like="compose/parity:one-node", after=["tools:examples"]),

@@ -86,6 +86,8 @@ GATE = [
     "faults/controls",
     # No task may start on the wrong data.
     "faults/random-data",
+    # A deploy changes only what somebody has edited.
+    "faults/random-edits",
 ]
 
 TIERS = {
