@@ -11,7 +11,7 @@ use super::{
     },
     volumes::copy_record::restore_command,
 };
-use crate::base::shell;
+use crate::{base::shell, network::public::describe_bypass};
 use alloc::{format, string::String, vec::Vec};
 
 coded! {
@@ -388,6 +388,12 @@ coded! {
         } =>
             "port {port} of {service} is not open on any node, because no node has the address \
              {address}: publish the port at a node's address, or without an address",
+
+        /// The service publishes `port` to everybody, although a route with `password`, `allow` or
+        /// `auth` leads to the same port of its tasks, `target`.
+        PortBypassesRoute = "port_bypasses_route" {
+            service: String, route: String, port: u16, target: u16, has_own_network: bool
+        } => { describe_bypass(service, route, *port, *target, *has_own_network) },
 
         /// Writes are lost, because the managers came back with older data. The node has seen the
         /// log entry `index`.
@@ -1042,6 +1048,7 @@ impl Problem {
             PortAddressMissing { service, port, address } => {
                 format!("port {port} of {service} at {address}")
             }
+            PortBypassesRoute { service, port, .. } => format!("open port {port} of {service}"),
             WritesLost { .. } => "lost writes".into(),
             StateDiffers { node, .. } => format!("state of {node}"),
             StateSetAside { node, .. } | WritesSetAside { node, .. } => {

@@ -3,7 +3,7 @@
 //! Each refusal has one of the general [`CODES`]. Some refusals also have a [`RefusalReason`], with
 //! the names or limits that the caller needs in order to react.
 
-use super::base::codes::coded;
+use super::{base::codes::coded, network::public::describe_bypass};
 use alloc::string::String;
 use core::fmt;
 
@@ -97,6 +97,11 @@ coded! {
         RequestTooLarge = "request_too_large" { bytes: usize, max: usize },
         /// A field of the request has a wrong value (`invalid`).
         BadField = "bad_field" { field: String, value: String },
+        /// The service would publish `port` to everybody, although a protected `route` leads to the
+        /// same port of its tasks, `target` (`invalid`).
+        PortBypassesRoute = "port_bypasses_route" {
+            service: String, route: String, port: u16, target: u16, has_own_network: bool
+        },
         /// The cluster has a leader, so there is nothing to recover from (`invalid`).
         HasLeader = "has_leader" { leader: String, address: String },
         /// The node belongs to no cluster yet (`unformed`).
@@ -132,7 +137,7 @@ impl RefusalReason {
             | TooManyProjects { .. } => "limit",
             TooManyServices { .. } | TooManyTasks { .. } | TooManyKeys { .. } => "limit",
             KeysTooLarge { .. } | ValueTooLarge { .. } | RequestTooLarge { .. } => "limit",
-            BadField { .. } => "invalid",
+            BadField { .. } | PortBypassesRoute { .. } => "invalid",
             // The request was to recover a cluster that still has a leader.
             HasLeader { .. } => "invalid",
             // This node belongs to no cluster yet.
@@ -205,6 +210,9 @@ impl fmt::Display for RefusalReason {
                 write!(f, "the request has {bytes} bytes, but at most {max} are allowed")
             }
             BadField { field, value } => write!(f, "`{field}` cannot be `{value}`"),
+            PortBypassesRoute { service, route, port, target, has_own_network } => {
+                f.write_str(&describe_bypass(service, route, *port, *target, *has_own_network))
+            }
             HasLeader { leader, address } => {
                 write!(
                     f,

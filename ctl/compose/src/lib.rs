@@ -170,6 +170,9 @@ pub struct Stack {
     /// The file and line of each mount of a path in the project folder, by that path.
     pub mounts: BTreeMap<String, String>,
     pub mounted_files: Vec<MountedFile>,
+    /// For each service, the file and line of each TCP port that it publishes at all addresses, by
+    /// the port's number on the node.
+    pub open_ports: BTreeMap<String, BTreeMap<u16, String>>,
     /// Warnings about the parts of the file that have no effect in Disco.
     pub warnings: Vec<String>,
     /// The security settings that services ask for and Disco cannot enforce, such as a custom
@@ -407,6 +410,10 @@ fn read_with(
     };
     let mounts = declared.iter().flat_map(|service| service.mounts.clone()).collect();
     let mounted_files = declared.iter().flat_map(|service| service.mounted_files.clone()).collect();
+    let open_ports = declared
+        .iter()
+        .map(|service| (full_name_of(service), service.open_ports.clone()))
+        .collect();
     let exposed = declared
         .iter()
         .filter_map(|service| Some((full_name_of(service), service.exposed()?)))
@@ -468,6 +475,7 @@ fn read_with(
         build_values,
         mounts,
         mounted_files,
+        open_ports,
         warnings,
         unprotected,
         sources,
@@ -518,6 +526,30 @@ pub fn wanted_name(
     environment: BTreeMap<String, String>,
     read: ReadFile,
 ) -> Result<Option<String>, String> {
+    Ok(names_of(project, file, options, environment, read)?.requested_name)
+}
+
+/// Returns the name that [`read`] gives to the stack.
+///
+/// # Errors
+/// As for [`wanted_name`].
+pub fn name_of_stack(
+    project: &Path,
+    file: &str,
+    options: &ReadOptions,
+    environment: BTreeMap<String, String>,
+    read: ReadFile,
+) -> Result<String, String> {
+    Ok(names_of(project, file, options, environment, read)?.stack)
+}
+
+fn names_of(
+    project: &Path,
+    file: &str,
+    options: &ReadOptions,
+    environment: BTreeMap<String, String>,
+    read: ReadFile,
+) -> Result<Names, String> {
     // Only the name is needed, so discard warnings. `budget` limits the work that a crafted file
     // can cause.
     let files = Files {
@@ -529,7 +561,7 @@ pub fn wanted_name(
     };
     // The default `tracker` makes the loader use only local variables, not those in the cluster.
     let loader = Loader { files: &files, options, tracker: Rc::default() };
-    Ok(open(&loader, file, environment)?.names.requested_name)
+    Ok(open(&loader, file, environment)?.names)
 }
 
 /// The files of a stack, before their variables are interpolated.

@@ -149,6 +149,8 @@ pub(crate) const ONLY_WRITER: u32 = 10;
 pub(crate) const COMPOSE_RULES: u32 = 10;
 /// Staging gets no data and no public name of production. A preview gives way to a newer branch.
 pub(crate) const ENVIRONMENTS: u32 = 10;
+/// Production and its other environments also keep apart from an environment without `-` in its name.
+pub(crate) const ENVIRONMENTS_OF_ANY_NAME: u32 = 15;
 /// `disco secret set NAME` reaches `${NAME}`, and generated secrets stay with their project's data.
 pub(crate) const VARIABLES: u32 = 10;
 

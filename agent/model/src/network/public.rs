@@ -208,6 +208,33 @@ impl PublicSpec {
     }
 }
 
+/// Says that the published `port` of `service` bypasses the protection of `route`, and what to do.
+/// The task listens on `target`. Only a service that `has_own_network` can bind a port to an address.
+pub(crate) fn describe_bypass(
+    service: &str,
+    route: &str,
+    port: u16,
+    target: u16,
+    has_own_network: bool,
+) -> String {
+    let advice = if has_own_network {
+        format!(
+            "bind it to the node itself, like \"127.0.0.1:{port}:{target}\" in a Compose file, or \
+             with `at: \"127.0.0.1\"` in cluster.js and `x-disco`; to keep it open on purpose, write \
+             the node's own address in place of 127.0.0.1"
+        )
+    } else {
+        "list it under `expose` in a Compose file, or without `public` in cluster.js, and let the \
+         node's firewall close it; to serve clients without the protection on purpose, publish \
+         another port of the program"
+            .into()
+    };
+    format!(
+        "service `{service}` publishes port {port} to everybody, which bypasses the protection of \
+         the route {route}: {advice}"
+    )
+}
+
 /// Whether this is a host name like `*.example.org`, in which `*` matches any one label.
 pub fn is_wildcard(host: &str) -> bool {
     host.starts_with("*.")

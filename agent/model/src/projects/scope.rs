@@ -79,10 +79,14 @@ pub struct VersionScope {
     pub resets_options: bool,
     /// The folder's own project, if the version is for an environment of it.
     pub production: Option<String>,
+    /// The name that the environment's Compose file has as a stack in production.
+    pub production_stack: Option<String>,
     /// `--share`: the claims that the project may have in common with its other environments.
     pub shared: BTreeSet<String>,
     /// `--add-protection`: a site that is open now may get the restrictions of its Compose file.
     pub adds_protection: bool,
+    /// The plan is never deployed, so it is not refused for a site that it would open.
+    pub is_only_planned: bool,
     /// The files use `DEPLOY_URL` or `DEPLOY_DOMAIN`, so the site of a preview must have the name
     /// that these variables give.
     pub uses_deploy_url: bool,
@@ -131,9 +135,11 @@ impl VersionScope {
                 "share" => _ = scope.shared.insert(rest.to_owned()),
                 // For an environment such as staging: the project of which it is a variant.
                 "production" => scope.production = Some(rest.to_owned()),
+                "production-stack" => scope.production_stack = Some(rest.to_owned()),
                 // The project's files use the variable `DEPLOY_URL` or `DEPLOY_DOMAIN`.
                 "knows-address" => scope.uses_deploy_url = true,
                 "add-protection" => scope.adds_protection = true,
+                "only-planned" => scope.is_only_planned = true,
 
                 // Do not wait for dependencies.
                 "ignore-order" => scope.ignores_order = true,
@@ -190,6 +196,7 @@ impl VersionScope {
             ("knows-address\n", self.uses_deploy_url),
             ("add-dependencies\n", self.adds_dependencies),
             ("add-protection\n", self.adds_protection),
+            ("only-planned\n", self.is_only_planned),
             ("reset-options\n", self.resets_options),
         ];
         for (line, is_set) in flags {
@@ -209,6 +216,7 @@ impl VersionScope {
         text.extend(self.secret_keys.iter().map(|(name, key)| format!("secret {name} {key}\n")));
         // If this is a staging copy of the project `blog`, write `production blog`.
         text.extend(self.production.iter().map(|name| format!("production {name}\n")));
+        text.extend(self.production_stack.iter().map(|name| format!("production-stack {name}\n")));
         // A service may run an image that is published in a registry, instead of being built.
         text.extend(
             self.registry_images.iter().map(|(name, image)| format!("published {name} {image}\n")),
@@ -221,10 +229,11 @@ impl VersionScope {
         text
     }
 
-    /// Keeps the cluster from checking that the services find their volumes and secrets, and lock no
-    /// visitors out, for a plan that is never deployed.
+    /// Keeps the cluster from checking that the services find their volumes and secrets, and neither
+    /// lock visitors out nor open a site, for a plan that is never deployed.
     pub fn skip_deploy_checks(&mut self) {
         self.adds_protection = true;
+        self.is_only_planned = true;
         self.secret_keys.clear();
         self.external_volumes.clear();
         self.private_volumes.clear();
@@ -319,10 +328,12 @@ mod tests {
             kept_if_undeclared: stay,
             removed: one("old"),
             production: Some("/".into()),
+            production_stack: Some("shop".into()),
             shared: one("/srv/a b"),
             uses_deploy_url: true,
             adds_dependencies: true,
             adds_protection: true,
+            is_only_planned: true,
             ignores_order: true,
             keeps_images: true,
             keeps_containers: true,

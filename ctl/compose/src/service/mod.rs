@@ -216,6 +216,9 @@ pub(crate) struct Service<'a> {
     /// Each mounted path like `./data`, with the file and line of its mount.
     pub mounts: Vec<(String, String)>,
     pub mounted_files: Vec<MountedFile>,
+    /// The file and line of each TCP port that is published at all addresses, by its number on the
+    /// node.
+    pub open_ports: BTreeMap<u16, String>,
     /// The values from variables that the build needs, by the keys in its `{ env: KEY }`
     /// references.
     pub build_values: BTreeMap<String, String>,
@@ -351,6 +354,7 @@ impl<'a> Service<'a> {
             unprotected: Vec::new(),
             mounts: Vec::new(),
             mounted_files: Vec::new(),
+            open_ports: BTreeMap::new(),
             build_values: Default::default(),
             shared_networks: Vec::new(),
             named_volumes: Vec::new(),

@@ -61,6 +61,11 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
         let bind_address = written_address.or_else(|| default_address(service, &entry));
         check_ranges(service, &entry)?;
         ports.extend(single_ports(&entry, bind_address).filter(|port| seen.insert(*port)));
+        if bind_address.is_none() && !entry.is_udp {
+            for public in single_ports(&entry, None).filter_map(|port| port.public) {
+                service.open_ports.entry(public).or_insert_with(|| entry.place.to_string());
+            }
+        }
     }
 
     // If the ingress owns TCP port 80, the service does not publish that port itself.
@@ -93,6 +98,21 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
         leave_to_ingress(service, port, &node.place);
     }
     Ok(())
+}
+
+/// Records the places of the option `ports` in `x-disco`, which replaces the Compose field.
+pub(crate) fn record_option(service: &mut Service, option: &Node) {
+    service.open_ports.clear();
+    for item in option.items().into_iter().flatten() {
+        let text = |name: &str| item.field(name)?.string().ok();
+        let is_at_all = text("at").is_none_or(|at| ["0.0.0.0", "::"].contains(&at.as_str()));
+        if let Some(public) = text("public").and_then(|public| public.parse().ok())
+            && is_at_all
+            && text("protocol").as_deref() != Some("udp")
+        {
+            service.open_ports.entry(public).or_insert_with(|| item.place.to_string());
+        }
+    }
 }
 
 /// Parses the node's address in `entry`. Returns `None` if there is none, or it is like `0.0.0.0`.

@@ -57,6 +57,7 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
                     .map(|network| (network, json!([])))
                     .collect();
             }
+            ("ports", _) => ports::record_option(service, &entry.value),
             ("restart", Json::String(policy)) => value = json!({ "policy": policy }),
             ("health", _) if ["http", "tcp"].iter().any(|check| value.get(check).is_some()) => {
                 service

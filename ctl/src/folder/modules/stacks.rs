@@ -42,6 +42,18 @@ pub fn stack_name_in(
     .map(|(name, _)| name)
 }
 
+/// The name that the stack of an import without `name` has. `None`: its files cannot be read.
+pub(super) fn stack_name_of_import(
+    context: &Context,
+    name: &str,
+    reading: &ReadOptions,
+) -> Option<String> {
+    let found = with_files(&context.folder, name, |environment, read| {
+        disco_compose::name_of_stack(&context.folder, name, reading, environment, read)
+    });
+    Some(found.ok()?.0)
+}
+
 /// Records the volumes that this stack owns. `volumes` maps each volume name seen so far to the
 /// Compose file that owns the volume.
 ///

@@ -4,7 +4,7 @@
 //! Each environment is a separate project in the cluster, like `shop` and `shop-staging`.
 //! Production is the project that the folder's script, cluster.js, declares.
 
-use super::{ENTRY, Modules, project, stack_name_in, stacks_of};
+use super::{ENTRY, ENTRY_VARIABLE, Modules, project, stacks::stack_name_of_import, stacks_of};
 use crate::{folder::context::Context, terminal::message::Failure};
 use disco_compose::{Stack, is_dockerfile, read_options::Naming};
 use disco_model::projects::{project::ProjectName, site::SITE_SERVICE};
@@ -22,9 +22,6 @@ pub const BUILD_ARGS_VARIABLE: &str = "DISCO_DEPLOY_BUILD_ARGS";
 impl Modules {
     /// Adds the settings that the cluster needs to keep an app's environments apart. They are sent
     /// along with the deployment.
-    ///
-    /// Warns if a staging project gets only the Compose file, and misses what cluster.js adds to
-    /// it.
     pub(super) fn add_environment(&mut self, context: &Context) {
         let settings = &mut self.file_scope;
 
@@ -38,71 +35,67 @@ impl Modules {
             [HOST_VARIABLE, URL_VARIABLE].iter().any(|name| self.shell_variables.contains(*name));
 
         let Ok(script) = fs::read_to_string(context.folder.join(ENTRY)) else { return };
-        // A staging or preview environment records the name of its production project. For
-        // production itself, this is `None`.
-        settings.production = production(context, &script).map(|project| project.to_string());
-        if settings.production.is_some() {
-            self.warn_if_script_is_skipped(context, &script);
-        }
-    }
-
-    /// Warns if this environment misses settings that cluster.js (`script`) adds to the Compose
-    /// file, such as a password. That happens with `disco -p shop-staging up`, which deploys the
-    /// Compose file alone. `x-disco` is Disco's extension key in Compose files.
-    fn warn_if_script_is_skipped(&mut self, context: &Context, script: &str) {
-        // This is set only if Compose's flags select a project of its own.
-        let Some(project) = &context.call.project else { return };
-        if adds_to_stack(script) {
-            self.warnings.push(format!(
-                "`{project}` gets only the Compose file, and nothing that {ENTRY} adds, such as \
-                 public names, passwords or secrets; if it needs any of those, put them in \
-                 `x-disco`"
-            ));
-        }
+        let Some(production) = production(context, &script, &self.stacks) else { return };
+        settings.production = Some(production.project.to_string());
+        settings.production_stack = production.stack;
     }
 }
 
-/// If the command deploys a staging or preview environment, returns its production project, which
-/// is the one that the folder's cluster.js (`script`) declares.
+/// What the folder's cluster.js declares, if the command deploys another environment of it.
+struct Production {
+    project: ProjectName,
+    /// The name of the deployed Compose file's stack in `project`, unless the cluster can tell it
+    /// from the names of the two projects.
+    stack: Option<String>,
+}
+
+/// Returns production if the command deploys `stacks` as a further environment. `script` is the text
+/// of the folder's cluster.js.
 ///
-/// The name decides. For example, `shop-staging` is such an environment if the script's project or
-/// its Compose stack is named `shop`.
-fn production(context: &Context, script: &str) -> Option<ProjectName> {
-    // The possible parents of `my-shop-staging` are `my` and `my-shop`. Return early for a name
-    // without a dash, which has none.
+/// On a server, that is every other project that is made from a Compose file which the script
+/// imports. On the user's own machine the name decides: `shop-staging` is an environment if the
+/// script's project or its stack is named `shop`.
+fn production(context: &Context, script: &str, stacks: &[Stack]) -> Option<Production> {
     let target = project(context).ok()?;
-    target.possible_parents().next()?;
-    // Read the production project's name from the script. A script that exports none belongs to the
-    // cluster's first project, whose name is empty here.
+    // A script that exports no name belongs to the cluster's first project, whose name is empty.
     let script_project = ProjectName::parse(&project::exported(script).ok()?.unwrap_or_default())?;
-    let mut production_names = vec![script_project.name().to_owned()];
-
-    // `disco -p shop-staging up` bypasses the script, and deploys the Compose file `selected`
-    // directly. Look up the stack's name in production, where the script imports that file.
-    let deploys_file_directly = context.call.project.is_some();
-    if deploys_file_directly && let Some(selected) = &context.call.replacement {
-        // If the script does not import that file, this is an unrelated app.
-        let (file, options) =
-            stacks_of(script).into_iter().find(|(file, _)| *file == selected.file)?;
-
-        let stack_name = match &options.name {
-            // The script names the stack, as in `with { name: "shop" }`.
-            Naming::FromImport(name_in_script) => Some(name_in_script.clone()),
-            // The import has no name, so read it from the Compose file.
-            _ => stack_name_in(context, &file, &options).ok().flatten(),
-        };
-        production_names.extend(stack_name);
+    if target == script_project {
+        return None;
     }
-    let is_environment =
-        target.possible_parents().any(|stem| production_names.iter().any(|name| name == stem));
-    is_environment.then_some(script_project)
-}
+    let extends = |name: &str| target.possible_parents().any(|stem| stem == name);
 
-/// Guesses from its text whether `script` passes options to `cluster.stack()` as a second argument.
-fn adds_to_stack(script: &str) -> bool {
-    let code: String = script.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
-    let mut calls = code.split(".stack(").skip(1);
-    calls.any(|rest| rest.split(')').next().is_some_and(|arguments| arguments.contains(',')))
+    // `-p` and a deploy from git replace the script by one that has only a Compose file. Otherwise
+    // the script itself runs, and the cluster accepts only a name like `shop-staging` for it.
+    let is_on_server = context.socket.is_some() || context.remote_cluster().is_some();
+    let is_git_deploy = env::var_os(ENTRY_VARIABLE).is_some();
+    let by_name = extends(script_project.name())
+        .then(|| Production { project: script_project.clone(), stack: None });
+    if context.call.project.is_none() && !is_git_deploy {
+        return by_name;
+    }
+
+    // The imported file may also be merged with others, or included by one.
+    let is_deployed = |file: &String| {
+        stacks.iter().any(|it| it.file == *file || is_on_server && it.sources.contains_key(file))
+    };
+    let Some((file, options)) = stacks_of(script).into_iter().find(|(file, _)| is_deployed(file))
+    else {
+        return if is_git_deploy { by_name } else { None };
+    };
+    let stack = match &options.name {
+        Naming::FromImport(name) => Some(name.clone()),
+        _ => stack_name_of_import(context, &file, &options),
+    };
+    // A project from git with a name like the stack's may be production itself, or its staging. The
+    // cluster tells that by their repositories.
+    if is_git_deploy && stack.as_deref().is_some_and(|it| it == target.name() || extends(it)) {
+        return by_name;
+    }
+    if !is_on_server && by_name.is_none() && !stack.as_deref().is_some_and(extends) {
+        return None;
+    }
+    let stack = stack.filter(|stack| stack != script_project.name() && !extends(stack));
+    Some(Production { project: script_project, stack })
 }
 
 pub(super) fn build_args() -> Vec<String> {
@@ -200,11 +193,5 @@ mod tests {
         ] {
             assert_eq!(site_of(&services), expected, "{services}");
         }
-    }
-
-    #[test]
-    fn options_of_a_stack_are_noticed_outside_of_comments() {
-        assert!(adds_to_stack("cluster.stack(\n  shop,\n  { web: {} });"));
-        assert!(!adds_to_stack("// cluster.stack(shop, {})\ncluster.stack(shop); f(a, b);"));
     }
 }

@@ -32,6 +32,14 @@ pub(crate) use machines::spot::data_on_spot_machines;
 pub use network::certificates::{CertificateStep, renewal_ms};
 pub(crate) use network::{certificates::order_failed, public_address::provider_view};
 pub use observations::{CallKey, LeaderObservations, ListedInstance, RecordedInstance};
+pub(crate) use projects::{
+    bypasses::{Specs, bypass_problems, new_bypass, ports_in_node_network},
+    changes::{changes_with_summary, reused_volumes, shared_with_orphans},
+    exposure::{
+        dead_links, ignored_oom_scores, missing_docker, rollback_warnings, volunteer_node_warnings,
+    },
+    open_environments::check_protected_like_production,
+};
 pub use projects::{
     changes::changes,
     exposure::{ignored_nodes, unmounted_paths},
@@ -39,13 +47,6 @@ pub use projects::{
     ignored_failover::ignored_failover_options,
     interruptions::interruptions,
     users::{note as users_note, user_changes},
-};
-pub(crate) use projects::{
-    changes::{changes_with_summary, reused_volumes, shared_with_orphans},
-    exposure::{
-        dead_links, ignored_oom_scores, missing_docker, rollback_warnings, unprotected_ports,
-        volunteer_node_warnings,
-    },
 };
 pub(crate) use services::rebalance::notes as spreading_notes;
 pub use services::{

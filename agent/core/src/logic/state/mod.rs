@@ -42,6 +42,7 @@ pub(super) use machines::instances::HOUR_MS;
 pub use network::address_book::AddressBook;
 pub(super) use network::revisions::Revisions;
 pub use projects::compose_secrets::SecretChanges;
+pub(crate) use projects::environments::{ProductionOf, project_in_message};
 pub use projects::{
     records::ProjectRecord,
     script::digest,

@@ -9,6 +9,7 @@ mod hooks;
 mod isolation;
 mod options;
 pub mod previews;
+mod protection;
 mod saved_plans;
 pub mod scopes;
 pub mod scripts;

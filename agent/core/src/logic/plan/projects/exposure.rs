@@ -380,36 +380,6 @@ pub(crate) fn dead_links(
     warnings
 }
 
-/// Warns of each service whose public HTTP route admits only some clients, but can be bypassed.
-/// That is possible if the port behind the route is also published, or is open on the node's
-/// network.
-pub(crate) fn unprotected_ports(project: &ProjectName, declaration: &Declaration) -> Vec<String> {
-    let warning = |(name, spec): (&String, &ServiceSpec)| {
-        let protected = spec.protected_ports();
-        let name = project.short_name(name);
-        // Skip the ports that are published only on a loopback address (`is_local`).
-        let port = spec
-            .ports
-            .iter()
-            .filter(|port| !port.udp && !port.is_local())
-            .find(|port| protected.contains(&port.port))?;
-        match port.public {
-            Some(number) => Some(format!(
-                "service `{name}` protects its route, but port {number} is open to everyone: \
-                 remove that port's `public`"
-            )),
-            // An unpublished port is safe in the service's own network namespace, or in that of
-            // another service. It is exposed only if the service uses the node's network.
-            None if spec.has_own_network() || spec.network_owner().is_some() => None,
-            None => Some(format!(
-                "service `{name}` protects its route, but it uses the node's network: close its \
-                 port in the firewall"
-            )),
-        }
-    };
-    declaration.services.iter().filter_map(warning).collect()
-}
-
 /// Warns of each service whose option `place.node`, which names the node to run on, has no effect.
 pub fn ignored_nodes(
     state: &State,

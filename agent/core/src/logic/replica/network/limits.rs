@@ -1,7 +1,7 @@
 //! Turns the troubles that nodes report into problems in the status, and into events. *Visitors*
 //! are clients outside the cluster that use a public service.
 
-use crate::logic::{levels, replica::Replica};
+use crate::logic::{levels, plan, replica::Replica};
 use disco_model::{
     base::ids::NodeId,
     cluster::node::{NodeRecord, NodeState},
@@ -92,7 +92,8 @@ impl Replica {
     }
 
     /// Returns the network problems for the status: those that the nodes report, public services
-    /// that fail nearly all requests, and public ports whose `at` address no node has.
+    /// that fail nearly all requests, public ports that bypass the protection of a route, and those
+    /// whose `at` address no node has.
     pub(in crate::logic::replica) fn network_problems(&self) -> impl Iterator<Item = Problem> {
         let node_problems = self.troubles().flat_map(|(node, troubles)| {
             troubles.iter().filter_map(|trouble| trouble.clone().problem(node.clone()))
@@ -102,29 +103,29 @@ impl Replica {
             .services
             .values()
             .flat_map(|service| service.spec().ports.iter().map(|port| (&service.name, port)));
-        node_problems.chain(self.failing_site_problems()).chain(ports.filter_map(
-            |(service, port)| {
-                let address = port.at.clone()?;
-                let port = port.public?.into();
-                let missing_address = NodeTrouble::NoAddress { at: address.clone() };
-                // A device looks only for the addresses of the services around it.
-                let record = self.state.services.get(service)?;
-                let is_asked = |node: &NodeRecord| {
-                    !node.is_device() || self.state.admits(node, service, record.spec())
-                };
-                let present = self.state.nodes.values().filter(|it| it.state != NodeState::Lost);
-                let no_node_has_it = present
-                    .zip(self.troubles())
-                    .filter(|(node, _)| is_asked(node))
-                    .map(|(_, (_, troubles))| troubles.contains(&missing_address))
-                    .min()?;
-                no_node_has_it.then(|| Problem::PortAddressMissing {
-                    service: service.clone(),
-                    port,
-                    address,
-                })
-            },
-        ))
+        let of_sites =
+            self.failing_site_problems().into_iter().chain(plan::bypass_problems(&self.state));
+        node_problems.chain(of_sites).chain(ports.filter_map(|(service, port)| {
+            let address = port.at.clone()?;
+            let port = port.public?.into();
+            let missing_address = NodeTrouble::NoAddress { at: address.clone() };
+            // A device looks only for the addresses of the services around it.
+            let record = self.state.services.get(service)?;
+            let is_asked = |node: &NodeRecord| {
+                !node.is_device() || self.state.admits(node, service, record.spec())
+            };
+            let present = self.state.nodes.values().filter(|it| it.state != NodeState::Lost);
+            let no_node_has_it = present
+                .zip(self.troubles())
+                .filter(|(node, _)| is_asked(node))
+                .map(|(_, (_, troubles))| troubles.contains(&missing_address))
+                .min()?;
+            no_node_has_it.then(|| Problem::PortAddressMissing {
+                service: service.clone(),
+                port,
+                address,
+            })
+        }))
     }
 
     /// Returns the name of each node that is not lost, with the troubles that it has

@@ -88,6 +88,9 @@ impl Replica {
             Err(error) => return self.reject_write(ticket, error),
         };
         self.clear_newer_service_options(&mut command);
+        if let Some(reason) = self.bypass_in_set_service(&command) {
+            return self.reject_write(ticket, WriteError::invalid(reason));
+        }
 
         // The user may have moved a service's host folder while the service was stopped. Have the
         // nodes check their folders again while the client retries.
@@ -276,6 +279,18 @@ impl Replica {
             let version = script.and_then(|script| script.current());
             self.state.clear_options_newer_than_version(version, spec);
         }
+    }
+
+    /// If `command` sets a service, as a hook does, returns the message for a port of it that would
+    /// newly bypass the protection of a route.
+    fn bypass_in_set_service(&self, command: &Command) -> Option<String> {
+        let (Command::ServiceSet { name, spec }
+        | Command::Project { change: ProjectChange::ServiceSet { name, spec }, .. }) = command
+        else {
+            return None;
+        };
+        let services = [(name.clone(), (**spec).clone())].into();
+        Some(self.new_bypass(&ProjectName::from_full_name(name), &services)?.to_string())
     }
 
     /// Whether the leader reads its state to handle this write, for example to look up a node by

@@ -293,7 +293,7 @@ impl State {
 
     /// Whether any node has an address other than loopback. If none has, the cluster is a local one
     /// on a single machine.
-    fn has_non_loopback_nodes(&self) -> bool {
+    pub(crate) fn has_non_loopback_nodes(&self) -> bool {
         self.nodes.values().any(|node| ip_of(node).is_none_or(|ip| !ip.is_loopback()))
     }
 }

@@ -23,6 +23,14 @@ struct Environment<'a> {
     services: Vec<(&'a String, &'a ServiceSpec)>,
 }
 
+/// The production project of an environment, and what a user has let the environment share.
+pub(crate) struct ProductionOf {
+    pub production: ProjectName,
+    /// The names from `--share`, or from the option `share` of `cluster.deploy()`.
+    pub shared: BTreeSet<String>,
+    pub is_from_git: bool,
+}
+
 /// What a version of a project may claim. A claim is a public host, a host path or another
 /// project's volume. The environments of one app, such as staging and production, must not share
 /// one by accident.
@@ -321,7 +329,15 @@ impl State {
     /// Returns the projects that may be staging environments. Previews are excluded, because they
     /// have stricter rules of their own.
     fn possible_stagings(&self) -> impl Iterator<Item = &ProjectName> {
-        self.projects().filter(|one| one.name().contains('-') && self.preview_info(one).is_none())
+        let names_production = |project: &ProjectName| {
+            self.allows(levels::ENVIRONMENTS_OF_ANY_NAME)
+                && self
+                    .deployed_version_of(project)
+                    .is_some_and(|it| it.scope().production.is_some())
+        };
+        self.projects().filter(move |one| {
+            (one.name().contains('-') || names_production(one)) && self.preview_info(one).is_none()
+        })
     }
 
     fn environment(&self, project: &ProjectName) -> Environment<'_> {
@@ -380,11 +396,26 @@ impl State {
 
 /// Not frozen: replaying the log never calls these methods.
 impl State {
+    /// Returns the production project, if a `version` with these `services` makes `project` an
+    /// environment of one.
+    pub(crate) fn production_of_version(
+        &self,
+        project: &ProjectName,
+        version: &ModuleSet,
+        services: &BTreeMap<String, ServiceSpec>,
+    ) -> Option<ProductionOf> {
+        let rules = self.claim_rules(project, version, services);
+        Some(ProductionOf {
+            production: rules.production?,
+            shared: rules.explicitly_shared,
+            is_from_git: rules.is_from_git,
+        })
+    }
+
     /// Returns a status note for each public host, host path and volume that a staging environment
     /// shares with its production environment.
     pub(crate) fn sharing_notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
-        // A project with a name like `shop-test` is a staging copy if it has a production project.
         for staging in self.possible_stagings() {
             let Some(production) = self.production_of_project(staging) else { continue };
             // Check both directions. `user` is the project whose services use a resource.
@@ -495,6 +526,6 @@ fn normalized_git_url(source: &DeploySource) -> String {
     rest.unwrap_or_default().trim_end_matches('/').trim_end_matches(".git").replace(':', "/")
 }
 
-pub(super) fn project_in_message(project: &ProjectName) -> String {
+pub(crate) fn project_in_message(project: &ProjectName) -> String {
     if project.is_first() { "the first project".into() } else { format!("project `{project}`") }
 }

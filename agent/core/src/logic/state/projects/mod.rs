@@ -3,7 +3,7 @@
 pub(super) mod builds;
 pub(super) mod compose_secrets;
 pub(super) mod deploys;
-mod environments;
+pub(super) mod environments;
 mod evaluations;
 pub(super) mod kept_tags;
 pub(super) mod kv;

@@ -5,6 +5,7 @@
 //! needs for that, and adds what only the nodes, the cloud provider or the user's machine know.
 
 pub(super) mod anonymous_volumes;
+mod refusal;
 
 use super::{origin, reads};
 use crate::{
@@ -99,6 +100,7 @@ impl Planner {
 
         // `disco run` changes no route.
         draft.scope.adds_protection |= intent.command == Command::Run;
+        draft.scope.is_only_planned |= intent.command == Command::Run;
 
         let consent = Consent::new(intent.caller, session.out);
         let draft = Draft { sent_paths: local_files::sent_paths(&session.context), ..draft };
@@ -366,7 +368,9 @@ impl Planner {
             request.rollback = self.intent.command == Command::Rollback;
             request.version = self.intent.returns_to;
             let error_context = if request.rollback { CANNOT_RETURN } else { CANNOT };
-            let reply = session.client.plan(request).await.context(error_context)?;
+            let reply = session.client.plan(request).await.map_err(|error| {
+                refusal::with_line(error, &self.project, &self.draft.modules).failure(error_context)
+            })?;
 
             // One command requests several plans, so print the script's output only when it
             // changes.

@@ -53,6 +53,18 @@ impl Replica {
 
         let is_new = script.applied != version;
         if is_new || timetable.is_reloading {
+            // A rollback to a version that has run is never refused for what it opens.
+            let returns = is_new && script.is_rollback.is_some() && stored.was_deployed.is_some();
+            if !returns {
+                let services = &declaration.services;
+                let bypass = self.new_bypass(project, services).map(|reason| reason.to_string());
+                if let Some(reason) =
+                    bypass.or_else(|| self.open_environment(project, stored, services))
+                {
+                    return self.fail_declaration_permanently(timetable, reason);
+                }
+            }
+
             // Deploy. The `evaluation` is a recording of this run's result. Store it too,
             // encrypted, so that a rollback can declare exactly the same without relying on a new
             // run.

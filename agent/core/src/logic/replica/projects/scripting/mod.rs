@@ -9,6 +9,7 @@ mod declarations;
 mod hooks;
 mod json;
 mod planned_runs;
+mod protection;
 mod questions;
 mod timetable;
 

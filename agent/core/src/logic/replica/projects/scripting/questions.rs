@@ -318,7 +318,7 @@ impl Replica {
         let answer = match (&question.modules, outcome) {
             (Some(modules), Ok(report)) => match self.plan_of(&question, modules, report) {
                 Ok(plan) => Answer::Planned(Box::new(ApplyPlan { output, ..plan })),
-                Err(reason) => return self.outbox.refuse(question.ticket, "invalid", reason),
+                Err(refusal) => return self.outbox.reply(question.ticket, *refusal),
             },
             (Some(_), Err(error)) => Answer::Planned(Box::new(ApplyPlan {
                 error,
@@ -450,7 +450,7 @@ impl Replica {
             self.with_plan_input(|input| plan::failover_warnings(input, project, declared))
                 .unwrap_or_default(),
             plan::data_on_spot_machines(state, project, declared),
-            plan::unprotected_ports(project, declared),
+            plan::ports_in_node_network(project, declared),
             self.with_plan_input(|input| {
                 plan::interruptions(state, &input.observed.memory, project, declared, secrets)
             })
@@ -467,13 +467,14 @@ impl Replica {
     ///
     /// # Errors
     /// A rollback would not find its data. That is no error of the plan, because a client goes on
-    /// with a rollback whose plan has one.
+    /// with a rollback whose plan has one. Or a port would bypass a route, which the client must be
+    /// able to look up in its files.
     fn plan_of(
         &self,
         question: &ScriptQuery,
         modules: &ModuleSet,
         report: ScriptReport,
-    ) -> Result<ApplyPlan, String> {
+    ) -> Result<ApplyPlan, Box<Answer>> {
         let state = &self.state;
         let project = &question.project;
         let evaluation = (report.evaluation)
@@ -509,12 +510,28 @@ impl Replica {
             }
             let scope = state.rollback_scope(project, modules.number);
             state.limit_to_rollback_scope(project, scope.as_ref(), &mut declared, &mut secrets);
-            state.check_finds_data(project, modules, true, &declared)?;
+            state
+                .check_finds_data(project, modules, true, &declared)
+                .map_err(|why| Answer::Refused { code: "invalid", why, reason: None })?;
         } else {
             error =
                 error.or_else(|| state.check_finds_data(project, modules, false, &declared).err());
             error = error.or(lockout);
             shared = plan::shared_with_orphans(state, project, &declared, &report.left_out);
+        }
+
+        // A rollback to a version that has run must work in an emergency, so it only warns.
+        if error.is_none() && !modules.scope().is_only_planned {
+            let bypass = self.new_bypass(project, &declared.services);
+            let open = self.open_environment(project, modules, &declared.services);
+            if question.is_rollback && modules.was_deployed.is_some() {
+                rollback_warnings.extend(bypass.map(|reason| reason.to_string()));
+                rollback_warnings.extend(open);
+            } else if let Some(reason) = bypass {
+                return Err(Answer::from(reason).into());
+            } else {
+                error = open;
+            }
         }
 
         let affected = declared.services.iter().filter(|(name, _)| !declared.is_untouched(name));
