@@ -347,7 +347,7 @@ declare class Cluster {
     public?: string;
     /** the secrets of `env` that the ARGs of a lone Dockerfile get; they always get its texts */
     build_args?: string[];
-    /** the volumes, paths and public hosts that it may share with its other environments */
+    /** the volumes, paths and public hosts that it may share with its other environments, and the routes that it may leave open */
     share?: string[];
     /** a project for each matching branch: docs/reference/previews.md */
     previews?: {

@@ -319,6 +319,7 @@ FULL = [
     scenes("faults/controls", after=["tools:images"], needs=["e2fsprogs"]),
     # Who reaches which port of such servers, beside their firewalls and programs, and what tasks learn of their visitors.
     scenes("network/edge", needs=["e2fsprogs", "nftables"]),
+    scenes("network/protection", needs=["e2fsprogs", "nftables"]),
     # Backups, pulls, pushes and upgrades over thin, distant and metered links.
     scenes("network/transfers", needs=["binutils", "e2fsprogs", "openssl"]),
     # Each of three such servers reboots for three minutes while a client writes to a stack with `on_loss`.

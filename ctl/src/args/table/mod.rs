@@ -250,7 +250,7 @@ pub(super) const PROFILE: Repeated =
 pub(super) const SHARE: Repeated = repeated(
     "share",
     "NAME...",
-    "let staging and production share this volume, path, host name or env file",
+    "let staging and production share this volume, path, host name or env file, or leave this route of staging open",
 );
 pub(super) const RESET_OPTIONS: Switch = switch(
     "reset-options",
