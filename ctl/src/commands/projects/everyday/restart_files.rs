@@ -17,7 +17,6 @@ use crate::{
     terminal::{message::Failure, names::shown, out::Out},
 };
 use disco_compose::{Stack, is_compose};
-use disco_core::logic::levels;
 use disco_model::{
     base::codec,
     projects::{
@@ -75,11 +74,9 @@ impl Edits {
         }
 
         // Set aside the services whose files cannot be sent safely.
-        let feature_level = status.feature_level;
         let (services, unsendable): (Vec<_>, Vec<_>) =
-            changed.into_iter().partition(|service| may_send(service, waits, feature_level));
+            changed.into_iter().partition(|service| may_send(service, waits));
         warn_of_unsent(session.out, &unsendable);
-        warn_of_unfinished_upgrade(session.out, &unsendable, feature_level);
         if services.is_empty() {
             return None;
         }
@@ -126,25 +123,11 @@ fn warn_of_unsent(out: Out, services: &[ChangedUploads]) {
     }
 }
 
-/// Warns if edits of a writable mount stay unsent because the cluster is not fully upgraded.
-/// `feature_level` is a number that rises once the whole cluster runs a newer release.
-fn warn_of_unfinished_upgrade(out: Out, unsendable: &[ChangedUploads], feature_level: u32) {
-    let is_cluster_too_old = feature_level < levels::SAFE_RESTARTS;
-    let mut uploads = unsendable.iter().flat_map(|changed| &changed.uploads);
-    if is_cluster_too_old && uploads.any(|upload| upload.deployed.volume.is_some()) {
-        out.say(
-            "warning: until `disco upgrade` is finished, a restart sends nothing to writable \
-             mounts, and `disco up` can damage a SQLite database there with a local `-wal` file",
-        );
-    }
-}
-
 /// Returns whether `disco restart` may send the changed files of this service. All differences must
 /// be edits that were made in this folder, and sending them must cause nothing but a restart.
 ///
-/// `waits` means that the command waits for the restart. `feature_level` is a number that rises
-/// once the whole cluster runs a newer release.
-fn may_send(changed: &ChangedUploads, waits: bool, feature_level: u32) -> bool {
+/// `waits` means that the command waits for the restart.
+fn may_send(changed: &ChangedUploads, waits: bool) -> bool {
     // Sending files deploys the service, which would also run its migration command (for example, a
     // database schema update). Jobs that run on a schedule are left to `disco up` as well.
     let has_migration = changed.deployed.migration_command.is_some();
@@ -152,18 +135,15 @@ fn may_send(changed: &ChangedUploads, waits: bool, feature_level: u32) -> bool {
         return false;
     }
 
-    // Changed `configs` and `secrets` must be this folder's own edits. They also need a recent
-    // cluster, because an older one would replace the container instead of restarting it.
-    let has_safe_restarts = feature_level >= levels::SAFE_RESTARTS;
+    // Changed `configs` and `secrets` must be this folder's own edits.
     let configs_and_secrets = &changed.files;
-    if !configs_and_secrets.iter().all(|file| file.is_own_edit && has_safe_restarts) {
+    if !configs_and_secrets.iter().all(|file| file.is_own_edit) {
         return false;
     }
 
-    // Sending files into a volume is risky, because the service may have changed the same files. A
-    // recent cluster reports such a conflict, but the command sees the report only if it waits. An
-    // older cluster might delete files in the volume.
-    let are_volumes_protected = waits && has_safe_restarts;
+    // Sending files into a volume is risky, because the service may have changed the same files.
+    // The cluster reports such a conflict, but the command sees the report only if it waits.
+    let are_volumes_protected = waits;
     are_bind_mounts_safe_to_send(changed, are_volumes_protected)
 }
 
@@ -401,27 +381,26 @@ mod tests {
             ChangedUploads { files: vec![file], ..edit(|_, _| {}) }
         };
 
-        // Whether the edit is sent with a wait, with `--no-wait`, and to a cluster of 0.2.0.
-        let calls = [(true, levels::SAFE_RESTARTS), (false, levels::SAFE_RESTARTS), (true, 12)];
+        // Whether the edit is sent with a wait, and with `--no-wait`.
         for (case, changed, expected) in [
-            ("an ordinary edit", edit(|_, _| {}), [true; 3]),
+            ("an ordinary edit", edit(|_, _| {}), [true; 2]),
             (
                 "a colleague's files",
                 edit(|_, upload| upload.was_deployed_from_here = false),
-                [false; 3],
+                [false; 2],
             ),
-            ("a rollback", edit(|_, upload| upload.is_edited_since_last_apply = false), [false; 3]),
+            ("a rollback", edit(|_, upload| upload.is_edited_since_last_apply = false), [false; 2]),
             (
                 "a migration",
                 edit(|spec, _| spec.migration_command = Some(vec!["up".into()])),
-                [false; 3],
+                [false; 2],
             ),
-            ("a writable copy", edit(|_, upload| upload.is_read_only = false), [false; 3]),
-            ("a volume", edit(in_volume), [true, false, false]),
-            ("a config", config(true), [true, true, false]),
-            ("a colleague's config", config(false), [false; 3]),
+            ("a writable copy", edit(|_, upload| upload.is_read_only = false), [false; 2]),
+            ("a volume", edit(in_volume), [true, false]),
+            ("a config", config(true), [true; 2]),
+            ("a colleague's config", config(false), [false; 2]),
         ] {
-            let sent = calls.map(|(waits, feature_level)| may_send(&changed, waits, feature_level));
+            let sent = [true, false].map(|waits| may_send(&changed, waits));
             assert_eq!(sent, expected, "{case}");
         }
     }
