@@ -415,8 +415,8 @@ impl<'a> BuildRecipe<'a> {
         Ok(Some(hasher.finish().as_str().to_owned()))
     }
 
-    /// Adds `.disco` to the ignore files of the build contexts where necessary, so that no image
-    /// gets the cluster's keys. This edits files in the context, so call it before taking the
+    /// Adds `.disco` and Disco's scripts to the ignore files of the build contexts where necessary,
+    /// so that no image gets them. This edits files in the context, so call it before taking the
     /// fingerprint and before [`Self::run`].
     ///
     /// # Errors
@@ -427,6 +427,13 @@ impl<'a> BuildRecipe<'a> {
             for ignore_file in changed.map_err(|error| self.build_failure().caused_by(&error))? {
                 out.say(format!(
                     "added .disco to {}, so that no image gets the cluster's keys",
+                    ignore_file.display()
+                ));
+            }
+            let changed = sources.hide_scripts(self.listings);
+            for ignore_file in changed.map_err(|error| self.build_failure().caused_by(&error))? {
+                out.say(format!(
+                    "updated {}, so that an image gets Disco's scripts only if a COPY names them",
                     ignore_file.display()
                 ));
             }
@@ -464,6 +471,10 @@ impl<'a> BuildRecipe<'a> {
         known_layers: Option<&[String]>,
     ) -> Result<BuiltImage, Failure> {
         let failed = |error: io::Error| self.build_failure().caused_by(&error);
+        // Builds that share a context may name different scripts.
+        for sources in self.sources() {
+            sources.hide_scripts(self.listings).map_err(failed)?;
+        }
         let unique_name = format!("disco-image-{}", hex::encode(random_bytes::<8>()));
         // The builder writes the image's id into this new file.
         let id_file = temp_dir().join(&unique_name);
@@ -701,6 +712,8 @@ impl<'a> BuildRecipe<'a> {
         let others = self.build.contexts.values().filter(|place| !BuildSpec::is_address(place));
         main.into_iter()
             .chain(others.map(|place| Sources::new(&self.folder.join(place), "Dockerfile")))
+            .zip(self.local_context_names())
+            .map(|(it, name)| it.without_scripts(self.folder, name, || self.dockerfile_text()))
             .map(|sources| sources.without(&self.withheld_files))
             .collect()
     }

@@ -3,7 +3,7 @@
 
 use crate::{
     args::GlobalFlags,
-    folder::context::Context,
+    folder::{context::Context, files::read_whole, sources::literal_pattern},
     provider::aws::type_with_program,
     terminal::{
         compact,
@@ -12,12 +12,14 @@ use crate::{
         text::plain,
     },
 };
+use disco_compose::plain_path;
 use disco_model::projects::project::ProjectName;
 use disco_provider::aws::site::INSTANCE_TYPE;
 use std::{
+    collections::BTreeSet,
     fs::{self, OpenOptions},
     io::{self, Write as _},
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 type Files = &'static [(&'static str, &'static str)];
@@ -48,9 +50,12 @@ const PROJECT_NAME: &str = "\"blog\"";
 /// The files that `disco init` writes for every provider.
 const COMMON: [(&str, &str); 2] = [
     ("disco.d.ts", include_str!("../../../../docs/reference/disco.d.ts")),
-    (GITIGNORE, ".disco/\n"),
+    (GITIGNORE, ".disco/\n.env\n"),
 ];
 const GITIGNORE: &str = ".gitignore";
+/// The SSH key that the examples of client.js use without `SSH_KEY`.
+const DEFAULT_KEY: &str = "~/.ssh/id_ed25519";
+const KEY_BYTES_MAX: u64 = 16 * 1024;
 /// Editors read these lines only at the top of a file.
 pub(super) const TYPES_HEADER: &str = "// @ts-check\n/// <reference path=\"./disco.d.ts\" />\n";
 
@@ -132,8 +137,12 @@ pub fn write(
         .iter()
         .map(|(name, text)| (*name, with_types(name, for_own_programs(&context, name, text))))
         .collect();
+    let common = COMMON.map(|(name, text)| match name {
+        GITIGNORE => (name, text.to_owned() + &ignored_keys(&context)),
+        _ => (name, text.to_owned()),
+    });
     let files: Vec<(&str, &str)> =
-        scripts.iter().map(|(name, text)| (*name, text.as_str())).chain(COMMON).collect();
+        scripts.iter().chain(&common).map(|(name, text)| (*name, text.as_str())).collect();
     // If the folder has a .gitignore or the types already, these files stay as they are.
     let is_retained = |name: &str| {
         COMMON.iter().any(|(common, _)| *common == name) && context.folder.join(name).is_file()
@@ -177,6 +186,31 @@ pub fn write(
     ));
     compact::step(&format!("next: {next_step}"), |message| out.say(message));
     Ok(Exit::Done)
+}
+
+/// Returns a line of .gitignore for each SSH key in the project folder that client.js names: that
+/// of `SSH_KEY`, which the examples read, the examples' default, and any in an existing client.js.
+fn ignored_keys(context: &Context) -> String {
+    let client = fs::read_to_string(context.folder.join("client.js")).unwrap_or_default();
+    let is_key = |name: &&str| {
+        let bytes = read_whole(&context.folder.join(name), KEY_BYTES_MAX).unwrap_or_default();
+        bytes.starts_with(b"-----BEGIN") && String::from_utf8_lossy(&bytes).contains("PRIVATE KEY")
+    };
+    let texts = client.split(['"', '\'', '`']).filter(|it| context.folder.join(it).is_file());
+    let variable = std::env::var("SSH_KEY").ok();
+    let names = texts.filter(is_key).chain(variable.as_deref()).chain([DEFAULT_KEY]);
+
+    let mut lines = BTreeSet::new();
+    for name in names {
+        let path = plain_path(&context.place(name));
+        let resolved = path.canonicalize().unwrap_or(path);
+        if let Ok(inside) = resolved.strip_prefix(&context.folder)
+            && inside != Path::new("")
+        {
+            lines.insert(literal_pattern(inside) + "\n");
+        }
+    }
+    lines.into_iter().collect()
 }
 
 /// Adds type annotations to client.js or cluster.js, so that an editor checks it against

@@ -72,6 +72,14 @@ pub fn unread_env_files(
     files.filter(is_unread).collect()
 }
 
+/// Returns the paths that the steps of `dockerfile` name in the context with this `name`, without
+/// expanding wildcards.
+pub(super) fn named_paths(name: Option<&str>, dockerfile: &str) -> Vec<PathBuf> {
+    let steps = instructions(&dockerfile.replace("<<", ""));
+    let sources = steps.iter().flat_map(|step| sources_of(step, name));
+    sources.map(|it| it.split('/').filter(|part| !matches!(*part, "" | ".")).collect()).collect()
+}
+
 /// Returns the paths that a `step` copies or mounts from the context with this `name`.
 fn sources_of(step: &[String], name: Option<&str>) -> Vec<String> {
     let is_deferred = step.first().is_some_and(|verb| verb.eq_ignore_ascii_case("ONBUILD"));

@@ -4,12 +4,14 @@
 mod copied;
 mod listing;
 mod patterns;
+mod scripts;
 mod secrets;
 
 pub use copied::{copied_paths, unread_env_files};
 pub use listing::{Difference, Listing, Listings};
 pub(super) use listing::{settled_at, stamp_of};
 pub use patterns::{Patterns, fits};
+pub use scripts::{literal_pattern, scripts_in};
 
 use super::{
     guard::{self, STATE_FOLDER, outside},
@@ -26,6 +28,7 @@ use std::{
 
 /// The size limit for a file in a tar archive, whose header has eleven octal digits for the size.
 const PACKED_BYTES_MAX: u64 = 1 << 33;
+const SCRIPTS_HEADING: &str = "# Disco's own scripts belong in no image, unless a COPY names them.";
 
 /// A local build context: a folder, and the rules for which of its files a build gets.
 pub struct Sources {
@@ -38,6 +41,9 @@ pub struct Sources {
     /// Limits the context to the files that match these patterns. Empty means all files. A pattern
     /// that begins with `!` leaves files out instead.
     part: Vec<String>,
+    /// Disco's own scripts in the folder, each with whether a step of the build names it. The build
+    /// gets only the named ones.
+    scripts: Vec<(PathBuf, bool)>,
 }
 
 impl Sources {
@@ -45,7 +51,25 @@ impl Sources {
         let lists = [&format!("{dockerfile}.dockerignore"), ".containerignore", ".dockerignore"]
             .map(|name| folder.join(name));
         let dockerfile = dockerfile.replace('/', "%2F");
-        Sources { folder: folder.to_owned(), ignore_files: lists, dockerfile, part: Vec::new() }
+        let (part, scripts) = (Vec::new(), Vec::new());
+        Sources { folder: folder.to_owned(), ignore_files: lists, dockerfile, part, scripts }
+    }
+
+    /// Leaves out the scripts of the `project` folder that no step of the `dockerfile` names. `name`
+    /// is that of an additional context, and `None` for the main one.
+    pub fn without_scripts(
+        self,
+        project: &Path,
+        name: Option<&str>,
+        dockerfile: impl FnOnce() -> Option<String>,
+    ) -> Sources {
+        let scripts = scripts_in(&self.folder, project);
+        if scripts.is_empty() {
+            return self;
+        }
+        let named = copied::named_paths(name, &dockerfile().unwrap_or_default());
+        let scripts = scripts.into_iter().map(|script| (script.clone(), named.contains(&script)));
+        Sources { scripts: scripts.collect(), ..self }
     }
 
     /// Restricts the sources to `part`, the result of [`copied_paths`].
@@ -81,19 +105,89 @@ impl Sources {
     }
 
     /// Returns a cache key for these sources. Builds with the same key get the same files, because
-    /// they have the same ignore file and, for a partial context, the same Dockerfile.
+    /// they have the same ignore file and scripts and, for a partial context, the same Dockerfile.
     pub fn key(&self) -> PathBuf {
         let [per_dockerfile, _, dockerignore] = &self.ignore_files;
         let ignore_file = if per_dockerfile.exists() { per_dockerfile } else { dockerignore };
-        if self.part.is_empty() { ignore_file.clone() } else { ignore_file.join(&self.dockerfile) }
+        let mut key = ignore_file.clone();
+        key.extend((!self.part.is_empty()).then_some(&self.dockerfile));
+        key.extend(self.scripts.iter().filter(|(_, is_named)| *is_named).map(|(script, _)| script));
+        key
     }
 
-    /// Reads the patterns of the ignore file that applies.
+    /// Reads the patterns of the ignore file that applies, and adds those for Disco's scripts.
     ///
     /// # Errors
     /// That file exists and cannot be read.
     pub fn ignored(&self) -> io::Result<Patterns> {
-        Patterns::read(&self.folder, self.ignore_file())
+        let line = |(script, is_named): &(PathBuf, bool)| {
+            format!("{}{}", if *is_named { "!" } else { "" }, literal_pattern(script))
+        };
+        let lines = Vec::from_iter(self.scripts.iter().map(line));
+        let of_scripts = Patterns::parse(&self.folder, lines.iter().map(String::as_str));
+        Ok(Patterns::read(&self.folder, self.ignore_file())?.followed_by(of_scripts))
+    }
+
+    /// Makes the ignore files exclude the scripts that no step names, for a builder that reads the
+    /// folder itself. Takes back such a line once a step names the script. Returns the ignore files
+    /// that were changed.
+    ///
+    /// # Errors
+    /// As [`Sources::hide_keys`].
+    pub fn hide_scripts(&self, listings: &Listings) -> io::Result<Vec<&Path>> {
+        let mut changed = Vec::new();
+        for ignore_path in self.ignore_files_of_builders().filter(|_| !self.scripts.is_empty()) {
+            let old = match fs::read(ignore_path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+                old => old?,
+            };
+            let ignored = Patterns::read(&self.folder, ignore_path)?;
+            let mut lines =
+                Vec::from_iter(old.split_inclusive(|it| *it == b'\n').map(<[u8]>::to_vec));
+            let mut missing = Vec::new();
+            for (script, is_named) in &self.scripts {
+                let pattern = literal_pattern(script);
+                if *is_named {
+                    lines.retain(|line| line.trim_ascii() != pattern.as_bytes());
+                } else if !ignored.matches(&self.folder.join(script)) {
+                    missing.push(pattern);
+                }
+            }
+
+            let mut new = lines.concat();
+            if let Some(first) = missing.first() {
+                self.check_is_writable(ignore_path, first)?;
+                let has_heading =
+                    lines.iter().any(|it| it.trim_ascii() == SCRIPTS_HEADING.as_bytes());
+                new.extend(new.last().is_some_and(|last| *last != b'\n').then_some(b'\n'));
+                if !has_heading {
+                    new.extend(format!("\n{SCRIPTS_HEADING}\n").bytes());
+                }
+                new.extend(format!("{}\n", missing.join("\n")).bytes());
+            }
+            if new != old && !ignore_path.is_symlink() {
+                fs::write(ignore_path, new)?;
+                listings.forget();
+                changed.push(ignore_path.as_path());
+            }
+        }
+        Ok(changed)
+    }
+
+    /// Builders differ in which ignore file they read. So this returns all that exist, and always
+    /// `.dockerignore`.
+    fn ignore_files_of_builders(&self) -> impl Iterator<Item = &PathBuf> {
+        let [_per_dockerfile, _containerignore, dockerignore] = &self.ignore_files;
+        self.ignore_files.iter().filter(move |path| path.exists() || *path == dockerignore)
+    }
+
+    /// Asks the user to add `line` if that would write through a symlink, or outside the context.
+    fn check_is_writable(&self, ignore_path: &Path, line: &str) -> io::Result<()> {
+        if ignore_path.is_symlink() || matches!(outside(&self.folder, ignore_path), Ok(Some(_))) {
+            let message = format!("{} must have the line {line}", ignore_path.display());
+            return Err(io::Error::other(message));
+        }
+        Ok(())
     }
 
     /// Adds each folder with a cluster's keys to the build context's ignore files, because `COPY .
@@ -104,13 +198,7 @@ impl Sources {
     /// An ignore file cannot be read, or needs a new pattern but cannot safely be changed.
     pub fn hide_keys(&self, listings: &Listings) -> io::Result<Vec<&Path>> {
         let mut changed = Vec::new();
-
-        // Builders differ in which ignore file they read, so check all that exist, and always
-        // `.dockerignore`.
-        let [_per_dockerfile, _containerignore, dockerignore] = &self.ignore_files;
-        for ignore_path in
-            self.ignore_files.iter().filter(|path| path.exists() || *path == dockerignore)
-        {
+        for ignore_path in self.ignore_files_of_builders() {
             // Find the folders with keys that this ignore file does not exclude. The cached listing
             // knows them for the ignore file that Disco uses. Any other file needs a new walk.
             let exposed_key_folders = if ignore_path == self.ignore_file() {
@@ -123,12 +211,7 @@ impl Sources {
                 exposed_key_folders.iter().map(|folder| self.pattern_for_keys(folder)).collect();
             let Some(first) = missing.first() else { continue };
 
-            // Never write through a symlink, or outside the build context. Ask the user to do it.
-            let is_outside_context = || matches!(outside(&self.folder, ignore_path), Ok(Some(_)));
-            if ignore_path.is_symlink() || is_outside_context() {
-                let message = format!("{} must have the line {first}", ignore_path.display());
-                return Err(io::Error::other(message));
-            }
+            self.check_is_writable(ignore_path, first)?;
             let lines = format!(
                 "\n# The keys of a cluster belong in no image.\n{}\n",
                 Vec::from_iter(missing).join("\n")
@@ -262,6 +345,41 @@ fn named(path: &Path, error: &io::Error) -> io::Error {
 mod tests {
     use super::*;
     use disco_os::digest::Hasher;
+
+    #[test]
+    fn a_build_gets_a_script_of_disco_only_if_a_step_names_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let top = folder.path();
+        fs::create_dir(top.join("app")).unwrap();
+        for name in ["cluster.js", "client.js", "app/client.js"] {
+            fs::write(top.join(name), "").unwrap();
+        }
+        fs::write(top.join(".dockerignore"), ".*\r\nout").unwrap();
+        let files = |ignored: Patterns| {
+            let mut names = Vec::new();
+            let mut visit = |path: &Path, metadata: &fs::Metadata| {
+                let name = path.strip_prefix(top).unwrap().display().to_string();
+                names.extend(metadata.is_file().then_some(name));
+                Ok(())
+            };
+            walk(top, &[ignored], &mut visit).unwrap();
+            names.join(" ")
+        };
+        for (steps, expected, edits) in [
+            ("COPY . .", "app/client.js", 1),
+            ("COPY *.js app/client.js /a/", "app/client.js", 0),
+            ("COPY . .\nCOPY [\"./cluster.js\", \"/a\"]", "app/client.js cluster.js", 1),
+            ("COPY --from=build cluster.js .", "app/client.js", 1),
+        ] {
+            let sources =
+                Sources::new(top, "Dockerfile").without_scripts(top, None, || Some(steps.into()));
+            assert_eq!(files(sources.ignored().unwrap()), expected, "a node, {steps}");
+            assert_eq!(sources.hide_scripts(&Listings::default()).unwrap().len(), edits, "{steps}");
+            let of_file = Patterns::read(top, &top.join(".dockerignore")).unwrap();
+            assert!(of_file.matches(&top.join("out")));
+            assert_eq!(files(of_file), expected, "Docker, {steps}");
+        }
+    }
 
     #[test]
     fn only_what_the_builder_gets_counts_and_it_gets_no_keys() {

@@ -79,6 +79,12 @@ impl Patterns {
         Patterns { top: top.into(), lines: rules }
     }
 
+    /// Appends the patterns of `later`, which must be relative to the same folder.
+    pub(super) fn followed_by(mut self, later: Patterns) -> Patterns {
+        self.lines.extend(later.lines);
+        self
+    }
+
     pub fn is_empty(&self) -> bool {
         self.lines.is_empty()
     }

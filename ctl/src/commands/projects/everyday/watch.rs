@@ -15,7 +15,7 @@ use crate::{
     },
     folder::{
         modules::Draft,
-        sources::{Patterns, Sources, walk},
+        sources::{Patterns, Sources, literal_pattern, scripts_in, walk},
     },
     review::{Caller, Command, Intent},
     terminal::{
@@ -100,6 +100,10 @@ pub async fn run(open_session: Open<'_>, draft: &Draft, caller: Caller) -> Resul
             |path: &String| rule.path.starts_with(plain_path(&context.folder.join(path)));
         if rule.is_mounted && draft.files.on_node.keys().any(is_shared) {
             rule.target = None;
+        }
+        if rule.target.is_some() {
+            let scripts = scripts_in(&rule.path, &context.folder);
+            rule.ignored.extend(scripts.iter().map(|script| literal_pattern(script)));
         }
         let watch_error = Failure::negative(format!("cannot watch {}", rule.path.display()));
         let mut watched = Watched::new(rule).map_err(|error| watch_error.caused_by(&error))?;
