@@ -146,6 +146,9 @@ pub enum Request {
     /// The images with this digest that the tasks of a device need, from this manager's copy of the
     /// state. Only the daemon itself may ask.
     DeviceImages { device: NodeId, digest: Digest },
+    /// The stored uploads of a project, and the name of the certificate with the key `sender`, from
+    /// this manager's copy of the state. Only the daemon itself may ask.
+    Uploads { project: ProjectName, sender: Option<crate::cluster::admin::PublicKey> },
     /// The processor architectures of the devices. Only the daemon itself may ask.
     DeviceArchitectures,
     /// The stacks that were moved here from this node's Docker. Only the daemon itself may ask.
@@ -354,6 +357,11 @@ pub enum Answer {
     ImageSources(ImageSources),
     /// One entry for each name under which the device needs the image.
     DeviceImages(Vec<DeviceImage>),
+    /// The digests of the uploads' images, and the name of the certificate.
+    Uploads {
+        images: Vec<Digest>,
+        reader: Option<String>,
+    },
     DeviceArchitectures(Vec<String>),
     MovedStacks(Vec<MovedStack>),
     DeviceProgram(Box<device_release::ProgramAnswer>),

@@ -34,6 +34,7 @@ Disco/Machine    | unauthenticated | tls     | removed | denied | denied | denie
 Disco/Exec       | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
 Disco/NewestImage | unauthenticated | tls    | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
 Disco/PushImage  | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
+Disco/ReadUpload | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
 Disco/Volume     | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
 Disco/Tunnel     | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
 Disco/Program    | unauthenticated | tls     | removed | denied | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
@@ -144,6 +145,7 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
         "Disco/Machine" => disco.machine(v1::MachineRequest::default()).await.map(drop),
         "Disco/Exec" => disco.exec(stream::empty()).await.map(drop),
         "Disco/PushImage" => disco.push_image(stream::empty()).await.map(drop),
+        "Disco/ReadUpload" => disco.read_upload(v1::UploadRequest::default()).await.map(drop),
         "Disco/NewestImage" => {
             disco.newest_image(v1::ServiceName { name: "none".into() }).await.map(drop)
         }

@@ -57,6 +57,8 @@ pub struct ComposeFlags {
     pub adds_protection: bool,
     /// `--send-files`: the paths to upload even if a local run has written to them.
     pub sent_files: Vec<String>,
+    /// `--delete-files`: the paths whose uploads keep no deployed file that the folder lacks.
+    pub deleted_files: Vec<String>,
     /// `--reset-options`.
     pub resets_options: bool,
 }
@@ -373,6 +375,7 @@ fn global(parsed: &ParsedArguments, compose_flags: &ParsedArguments) -> GlobalFl
             adds_protection: table::ADD_PROTECTION.read(parsed),
             // Paths to upload even though containers on this machine have written to them.
             sent_files: table::SEND_FILES.read(parsed),
+            deleted_files: table::DELETE_FILES.read(parsed),
             resets_options: table::RESET_OPTIONS.read(parsed),
             files: table::FILE.read(compose_flags),
             env_files: table::ENV_FILE.read(compose_flags),

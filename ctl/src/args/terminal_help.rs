@@ -22,7 +22,7 @@ const FLAG_GROUPS: [(&str, &str); 8] = [
     (
         "Files and variables",
         "file env-file profile share add-protection send-files send-var remove-var reset-options \
-         eject",
+         delete-files eject",
     ),
     ("Containers", "force-recreate no-recreate renew-anon-volumes scale"),
     ("The container", "env workdir user volume entrypoint privileged service-ports publish"),

@@ -5,14 +5,19 @@
 //! report a changed file without uploading it, and `disco apply` uploads only what the cluster
 //! lacks. Nodes on this machine need no upload, because they mount the paths themselves.
 
-use super::{archive::Archive, client::Client, local_images::listings};
+use super::{
+    archive::Archive,
+    client::Client,
+    kept_files::{Earlier, FileKeeper, UploadReader, emptied_paths, listing_slot},
+    local_images::listings,
+};
 use crate::{
     folder::{
         context::Context,
         guard,
         local_run::{self, LocalRun},
         modules::{Draft, ENTRY},
-        upload::{PackedFiles, UploadCache, resolve_in_project},
+        upload::{PackedFiles, UploadCache, Uploader, resolve_in_project},
     },
     terminal::{
         message::{Failure, FailureContext as _},
@@ -20,13 +25,14 @@ use crate::{
     },
 };
 use disco_model::{
-    base::{codec, shell},
+    base::{codec, digest::Digest, shell},
     projects::{builds::PlannedBuilds, plan_line::PlannedChange, project::ProjectName},
     services::container::{contains, image_name},
     volumes::local_files::{FileList, LocalPathContent, volume_name},
 };
 use proto::v1;
 use std::{
+    collections::BTreeMap,
     fs,
     io::ErrorKind,
     net::SocketAddr,
@@ -50,6 +56,8 @@ pub struct LocalFiles {
     packed: Vec<(String, Arc<PackedFiles>)>,
     /// The project paths that the containers of a local run (`disco --local up`) mount writable.
     lent: Vec<String>,
+    /// `None`: there is no cluster yet.
+    uploader: Option<Uploader>,
 }
 
 impl LocalFiles {
@@ -60,13 +68,15 @@ impl LocalFiles {
     /// If the nodes run on this machine, they normally mount the paths directly, and `draft` gets
     /// the absolute paths instead. On a server, a writable path becomes a volume that starts with
     /// the uploaded files. What a local run (the project running on this machine) has written into
-    /// a path is uploaded only with `--send-files`.
+    /// a path is uploaded only with `--send-files`. Deployed files that the folder lacks stay,
+    /// unless somebody has deleted them. They are read from `cluster`, if there is one yet.
     ///
     /// # Errors
     /// A file is missing, cannot be read, or is too large.
     pub async fn pack(
         context: &Context,
         out: Out,
+        cluster: Option<(&mut Client, &ProjectName)>,
         planned: &v1::PlanReply,
         draft: &mut Draft,
     ) -> Result<LocalFiles, Failure> {
@@ -82,10 +92,15 @@ impl LocalFiles {
             local_run = LocalRun::open(&context.folder)?;
         }
         let sent = sent_paths(context);
-        check_are_mounted(&sent, planned)?;
+        check_are_mounted("--send-files", &sent, planned)?;
+        check_are_mounted("--delete-files", &emptied_paths(context), planned)?;
+        let mut keeper = cluster.map(|(client, project)| {
+            FileKeeper::new(UploadReader::new(client, context, project), out, draft)
+        });
+        let mut own_fingerprints = BTreeMap::new();
 
         for requested in &planned.local_files {
-            let v1::WantedFiles { path, written: is_writable, has_volume } = requested.clone();
+            let v1::WantedFiles { path, written: is_writable, has_volume, .. } = requested.clone();
             let declared_in = modules.mounts.get(&path).map_or(ENTRY, String::as_str);
             let is_outside_project = path.starts_with("./..");
 
@@ -117,26 +132,32 @@ impl LocalFiles {
             // True if the entry just added is for this path, so that a local run has written to it.
             let is_unsent = matches!(unsent.last(), Some(PlannedChange::FilesUnsent { path: it, .. }) if *it == path);
             let declared_in = modules.mounts.get(&path).map(String::as_str);
-            let Some(packed) =
-                pack_path(context, out, requested, copies, is_unsent, declared_in).await?
+            let mount = Mount { requested, is_unsent, declared_in };
+            let Some((packed, own_fingerprint)) =
+                Box::pin(mount.pack(context, out, copies, keeper.as_mut())).await?
             else {
                 list.contents.insert(path, LocalPathContent::Folder(None));
                 continue;
             };
-            warn_of_contents(out, &path, &packed);
 
-            // Describe the path for the cluster. `Folder(None)` is a folder with nothing to upload.
-            let content = content_of(&packed, is_writable && has_volume);
-            if content != LocalPathContent::Folder(None) {
-                list.fingerprints.insert(path.clone(), packed.fingerprint);
-                archives.push((path.clone(), Arc::new(packed)));
+            // Describe the path for the cluster.
+            let content = match packed.is_folder {
+                true => LocalPathContent::Folder(Some(packed.digests)),
+                false => LocalPathContent::File(packed.digests),
+            };
+            if own_fingerprint != packed.fingerprint {
+                own_fingerprints.insert(path.clone(), own_fingerprint);
             }
+            list.fingerprints.insert(path.clone(), packed.fingerprint);
+            archives.push((path.clone(), Arc::new(packed)));
             list.contents.insert(path, content);
         }
 
+        let (uploader, notes) = keeper.map(|it| (it.reader.uploader, it.notes)).unzip();
         draft.files = list;
-        draft.unsent_files = unsent;
-        Ok(LocalFiles { packed: archives, lent: writable_in_place })
+        draft.own_fingerprints = own_fingerprints;
+        draft.file_notes = [unsent, notes.unwrap_or_default()].concat();
+        Ok(LocalFiles { packed: archives, lent: writable_in_place, uploader })
     }
 
     /// Updates the folder's record of what local runs have written, which later uploads leave out.
@@ -165,11 +186,15 @@ impl LocalFiles {
     pub async fn send(
         &self,
         client: &mut Client,
+        context: &Context,
         out: Out,
         project: &ProjectName,
     ) -> Result<(), Failure> {
         if self.packed.is_empty() {
             return Ok(());
+        }
+        if let Some(uploader) = &self.uploader {
+            uploader.save(context);
         }
         let cluster_images =
             client.status(false).await.context("cannot see which files the cluster has")?.images;
@@ -178,7 +203,13 @@ impl LocalFiles {
             let digest = packed.digests.image.to_string();
             if !cluster_images.iter().any(|image| image.name == name && image.digest == digest) {
                 push(client, out, &name, &path, packed.clone()).await?;
-                out.say(format!("sent {path}"));
+                if !packed.is_reused() {
+                    out.say(format!("sent {path}"));
+                }
+                if let Some(files) = packed.as_deployed() {
+                    let cache = UploadCache::of(&listings(context), &context.folder, &path);
+                    files.save(&cache, &listing_slot(&name));
+                }
             }
             packed.note_sent(&name);
         }
@@ -196,11 +227,12 @@ async fn push(
 ) -> Result<(), Failure> {
     let what = format!("cannot send {path}");
     if let Some(changes) = packed.changes(name) {
-        let packed = packed.clone();
-        let write = move |to| packed.write_changes(&changes, to);
+        let files = packed.clone();
+        let write = move |to| files.write_changes(&changes, to);
         // The manager may lack the earlier upload. Any other failure happens again below.
-        if Archive::send_written(client, out, name, &what, write).await.is_ok() {
-            return Ok(());
+        let result = Archive::send_written(client, out, name, &what, write).await;
+        if result.is_ok() || packed.is_reused() {
+            return result;
         }
     }
     Archive::send_written(client, out, name, &what, move |to| packed.write(to)).await
@@ -211,12 +243,11 @@ pub fn sent_paths(context: &Context) -> Vec<String> {
     context.call.flags.sent_files.iter().map(|typed| as_mounted(typed)).collect()
 }
 
-/// Fails if one of the paths of `--send-files` neither is nor contains a path that a service
-/// mounts.
-fn check_are_mounted(sent: &[String], planned: &v1::PlanReply) -> Result<(), Failure> {
+/// Fails if one of the paths of this `flag` neither is nor contains a path that a service mounts.
+fn check_are_mounted(flag: &str, sent: &[String], planned: &v1::PlanReply) -> Result<(), Failure> {
     let mounted = Vec::from_iter(planned.local_files.iter().map(|mount| mount.path.as_str()));
     match sent.iter().find(|sent| !mounted.iter().any(|path| contains(sent, path))) {
-        Some(path) => Err(Failure::negative(format!("--send-files: no service mounts {path}"))
+        Some(path) => Err(Failure::negative(format!("{flag}: no service mounts {path}"))
             .hint(format!("name one of: {}", mounted.join(", ")))),
         None => Ok(()),
     }
@@ -228,42 +259,92 @@ pub fn as_mounted(typed: &str) -> String {
     format!("./{}", Vec::from_iter(parts).join("/"))
 }
 
-/// Packs one mounted path for upload. Returns `None` for a writable folder that has nothing to
-/// upload. `declared_in` is the Compose file that declares the mount, if any.
-///
-/// The user may have tried the project on this machine with `disco --local up`, a "local run".
-/// Files that its containers wrote must not reach the server, and `is_unsent` says that this path
-/// has such files. `copies` pairs paths with saved copies that have only the user's files, and
-/// those copies are packed instead.
-async fn pack_path(
-    context: &Context,
+/// A mounted path that is uploaded.
+struct Mount<'a> {
+    requested: &'a v1::WantedFiles,
+    /// Whether a local run (`disco --local up`) has written files there, which must not be sent.
+    is_unsent: bool,
+    /// The Compose file that declares the mount, if any.
+    declared_in: Option<&'a str>,
+}
+
+impl Mount<'_> {
+    /// Packs the path together with the deployed files that stay. Also returns the fingerprint of
+    /// the folder's own files. Returns `None` for a writable folder that has nothing to upload.
+    ///
+    /// `copies` pairs paths with saved copies that lack what a local run has written, and those
+    /// copies are packed instead.
+    async fn pack(
+        &self,
+        context: &Context,
+        out: Out,
+        copies: Vec<(PathBuf, PathBuf)>,
+        mut keeper: Option<&mut FileKeeper<'_>>,
+    ) -> Result<Option<(PackedFiles, Digest)>, Failure> {
+        let &Mount { requested, is_unsent, declared_in } = self;
+        let &v1::WantedFiles { ref path, written: is_writable, has_volume, .. } = requested;
+        let (folder, name) = (context.folder.clone(), path.clone());
+        let cache = UploadCache::of(&listings(context), &folder, path);
+        let packing = move || PackedFiles::with_copies(&folder, &name, &copies, cache);
+        let mut local = match smol::unblock(packing).await {
+            Ok(local) => local,
+            // Packing can fail on large or unreadable files that a local run has left. That is only
+            // a warning if the service already has its data in a volume.
+            Err(failure)
+                if is_writable
+                    && has_volume
+                    && resolve_in_project(&context.folder, path)?.is_dir() =>
+            {
+                out.say(format!(
+                    "warning: changes in {path} do not reach its volume: {}",
+                    failure.in_one_line()
+                ));
+                return Ok(None);
+            }
+            Err(failure) => return Err(failure),
+        };
+        if let Some(packed) = &local {
+            warn_of_contents(out, path, packed);
+        }
+
+        let mut earlier = Earlier::Unknown;
+        if let Some(keeper) = &mut keeper {
+            earlier = keeper.earlier(requested, local.as_ref()).await?;
+            // Docker makes an empty folder in place of a missing file.
+            if let Earlier::Listed(_, deployed) = &earlier
+                && local
+                    .as_ref()
+                    .is_none_or(|it| it.is_folder && it.is_empty && !deployed.is_folder())
+            {
+                let may_delete = declared_in.is_some() && !is_named_like_a_file(path);
+                local = keeper.in_place_of_missing(requested, deployed, may_delete)?.or(local);
+            }
+        }
+        if local.is_none() {
+            local = pack_missing(out, requested, is_unsent, declared_in)?;
+        }
+
+        let Some(packed) = local else { return Ok(None) };
+        let own_fingerprint = packed.fingerprint;
+        let completed = match keeper {
+            Some(keeper) => keeper.complete(requested, packed, earlier).await?,
+            None => Some(packed),
+        };
+        Ok(completed.map(|packed| (packed, own_fingerprint)))
+    }
+}
+
+/// Returns what to upload for a missing path of which no deployed files stay: an empty folder, or
+/// `None` for a writable one. The other parameters are as in [`Mount`].
+fn pack_missing(
     out: Out,
     requested: &v1::WantedFiles,
-    copies: Vec<(PathBuf, PathBuf)>,
     is_unsent: bool,
     declared_in: Option<&str>,
 ) -> Result<Option<PackedFiles>, Failure> {
-    let &v1::WantedFiles { ref path, written: is_writable, has_volume } = requested;
-    let (folder, name) = (context.folder.clone(), path.clone());
-    let cache = UploadCache::of(&listings(context), &folder, path);
-    match smol::unblock(move || PackedFiles::with_copies(&folder, &name, &copies, cache)).await {
-        Ok(Some(packed)) => return Ok(Some(packed)),
-        Ok(None) => {}
-        // Packing can fail on large or unreadable files that a local run has left. That is only a
-        // warning if the service already has its data in a volume.
-        Err(failure)
-            if is_writable && has_volume && resolve_in_project(&context.folder, path)?.is_dir() =>
-        {
-            out.say(format!(
-                "warning: changes in {path} do not reach its volume: {}",
-                failure.in_one_line()
-            ));
-            return Ok(None);
-        }
-        Err(failure) => return Err(failure),
-    }
+    let &v1::WantedFiles { ref path, written: is_writable, has_volume, .. } = requested;
 
-    // The path is missing. A writable folder becomes an empty volume.
+    // A writable folder becomes an empty volume.
     let is_folder = !is_named_like_a_file(path);
     if is_writable && is_folder {
         if !has_volume && !is_unsent {
@@ -305,19 +386,6 @@ fn stays_a_volume(path: &str) -> String {
          {}`",
         shell::word(&volume)
     )
-}
-
-/// Describes a packed path for the cluster. `updates_volume` says that the upload would change the
-/// files in an existing volume.
-fn content_of(packed: &PackedFiles, updates_volume: bool) -> LocalPathContent {
-    if !packed.is_folder {
-        return LocalPathContent::File(packed.digests);
-    }
-    // An empty folder deletes nothing: its files may just be missing from this checkout.
-    if updates_volume && packed.is_empty {
-        return LocalPathContent::Folder(None);
-    }
-    LocalPathContent::Folder(Some(packed.digests))
 }
 
 /// Warns if the packed `path` has special files or secrets, or leads out of the project folder.

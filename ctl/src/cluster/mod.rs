@@ -13,6 +13,7 @@ pub mod docker;
 pub mod docker_logins;
 pub mod drain;
 pub mod identity;
+pub mod kept_files;
 pub mod local_files;
 pub mod local_images;
 pub mod mirrors;

@@ -51,6 +51,11 @@ impl Repository {
         })
     }
 
+    /// Lists the tracked files in `folder`, relative to it. A NUL follows each path.
+    pub fn tracked_files(folder: &Path) -> Option<Vec<u8>> {
+        Repository::find(folder, [0; 32])?.git_bytes(&["ls-files", "-z"])
+    }
+
     /// Describes the folder's git state: its commit, and a digest of each uncommitted edit.
     /// Untracked files count only if they are among `definitions`, the project's scripts and
     /// Compose files. Returns `None` if git fails or there are too many edits.
@@ -135,6 +140,10 @@ impl Repository {
 
     /// Returns the output of a git command that succeeds.
     fn git(&self, arguments: &[&str]) -> Option<String> {
+        String::from_utf8(self.git_bytes(arguments)?).ok()
+    }
+
+    fn git_bytes(&self, arguments: &[&str]) -> Option<Vec<u8>> {
         let output = Command::new("git")
             .args(["--no-optional-locks", "-c", "core.fsmonitor=false"])
             .args(["-c", "core.quotePath=false"])
@@ -143,7 +152,7 @@ impl Repository {
             .stdin(Stdio::null())
             .output()
             .ok()?;
-        if output.status.success() { String::from_utf8(output.stdout).ok() } else { None }
+        output.status.success().then_some(output.stdout)
     }
 }
 

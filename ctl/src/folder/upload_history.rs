@@ -22,6 +22,9 @@ pub struct UploadHistory(BTreeMap<String, Vec<Upload>>);
 #[derive(PartialEq, Serialize, Deserialize)]
 struct Upload {
     fingerprint: String,
+    /// The fingerprint of the folder's own files, if the upload has also kept deployed ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    own: Option<String>,
     /// The services that the apply concerned. Empty: all services.
     services: BTreeSet<String>,
 }
@@ -51,7 +54,9 @@ impl UploadHistory {
         for (path, fingerprint) in &fingerprints {
             // `scope.only` lists the chosen services, as in `disco up web`. It is empty for a full
             // deploy.
-            let new = Upload { fingerprint: fingerprint.hex(), services: draft.scope.only.clone() };
+            let own = draft.own_fingerprints.get(path).map(|own| own.hex());
+            let new =
+                Upload { fingerprint: fingerprint.hex(), own, services: draft.scope.only.clone() };
             let uploads = history.0.entry(path.clone()).or_default();
             // Make this the newest entry, and drop the oldest ones beyond the limit.
             uploads.retain(|upload| *upload != new);
@@ -81,11 +86,17 @@ impl UploadHistory {
         self.0.get(path).into_iter().flatten().any(|it| it.fingerprint == fingerprint.hex())
     }
 
-    /// Whether this is the content that this folder has last applied to the service.
+    /// Whether this folder has applied this content, and has had all of its files.
+    pub fn has_had(&self, path: &str, fingerprint: Digest) -> bool {
+        let mut uploads = self.0.get(path).into_iter().flatten();
+        uploads.any(|it| it.own.is_none() && it.fingerprint == fingerprint.hex())
+    }
+
+    /// Whether the folder had this content when it last applied the path to the service.
     pub fn is_latest(&self, path: &str, service: &str, fingerprint: Digest) -> bool {
         let mut uploads = self.0.get(path).into_iter().flatten();
         let latest = uploads.rfind(|it| it.services.is_empty() || it.services.contains(service));
-        latest.is_some_and(|upload| upload.fingerprint == fingerprint.hex())
+        latest.is_some_and(|it| *it.own.as_ref().unwrap_or(&it.fingerprint) == fingerprint.hex())
     }
 }
 

@@ -285,7 +285,7 @@ impl Project {
                 return None;
             }
             // Ignore files that cannot be packed; they are reported when they are sent.
-            let Ok(Some(local_files)) =
+            let Ok(Some(mut local_files)) =
                 PackedFiles::of(&self.context.folder, mount.declared_path())
             else {
                 return None;

@@ -88,7 +88,7 @@ fn review_services(
     for line in &plan.shared_folders {
         add(Guard::Notice, Message::Line(line.clone()));
     }
-    for line in draft.unsent_files.iter().chain(&plan.paths_not_uploaded) {
+    for line in draft.file_notes.iter().chain(&plan.paths_not_uploaded) {
         add(Guard::Notice, Message::Remark(planned(line)));
     }
 }

@@ -152,6 +152,7 @@ pub fn into_status(answer: Answer) -> Status {
         | Answer::RepositorySecret(_)
         | Answer::RepositoryAccess(_)
         | Answer::DeviceImages(_)
+        | Answer::Uploads { .. }
         | Answer::DeviceArchitectures(_)
         | Answer::MovedStacks(_)
         | Answer::DeviceProgram(_)

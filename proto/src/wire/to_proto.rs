@@ -913,6 +913,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
         path: files.path,
         written: files.is_written,
         has_volume: files.has_volume,
+        earlier: Some(files.earlier.as_ref().map(codec::encode).unwrap_or_default()),
     };
     let local_files = local_files.into_iter().map(convert_files).collect();
     let project_ports = Some(open_ports(project_ports));

@@ -375,6 +375,14 @@ impl v1::disco_server::Disco for Echo {
         Err(Status::unimplemented("not in this test"))
     }
 
+    type ReadUploadStream = Pin<Box<dyn Stream<Item = Result<v1::FilePiece, Status>> + Send>>;
+    async fn read_upload(
+        &self,
+        _: Request<v1::UploadRequest>,
+    ) -> Result<Response<Self::ReadUploadStream>, Status> {
+        Err(Status::unimplemented("not in this test"))
+    }
+
     async fn newest_image(
         &self,
         _: Request<v1::ServiceName>,

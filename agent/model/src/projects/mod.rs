@@ -16,6 +16,7 @@ pub mod scope;
 pub mod script;
 pub mod secret;
 pub mod site;
+pub mod uploads;
 pub mod variables;
 pub mod version;
 mod volume_defaults;

@@ -64,6 +64,12 @@ coded! {
         FileRead = "file_read" { path: String },
         /// Changed files are held back, because they would replace what a service has written.
         FilesHeld = "files_held" { path: String, files: String },
+        /// The upload of `path` deletes these deployed `files`.
+        FilesDeleted = "files_deleted" { path: String, files: Vec<String> },
+        /// The folder lacks `count` deployed files of `path`, which stay because nobody has
+        /// [deleted](docs/reference/volumes.md#deleting-files) them. `command` deletes them, and is
+        /// empty if `path` is a single file.
+        FilesKept = "files_kept" { path: String, count: usize, command: String },
         /// A local run has written these files in `path`, so they are not uploaded.
         FilesUnsent = "files_unsent" { path: String, files: String },
         /// Since a move from Docker, the services mount the node's own files at `on_node` in place
@@ -146,7 +152,7 @@ impl PlannedChange {
     pub fn sign(&self) -> char {
         match self {
             ServiceRemoved { .. } | PortClosed { .. } | DiskLimitChanged { to_gib: 0, .. } => '-',
-            OptionsReset { .. } => '-',
+            OptionsReset { .. } | FilesDeleted { .. } => '-',
             ServiceAdded { .. }
             | KeyAdded { .. }
             | PortOpened { .. }
@@ -165,6 +171,7 @@ impl PlannedChange {
             | VariablesEnded { .. }
             | OptionsKept { .. }
             | FolderShared { .. }
+            | FilesKept { .. }
             | FilesUnsent { .. }
             | PathKept { .. }
             | FileRead { .. }
@@ -204,6 +211,7 @@ impl PlannedChange {
             FilesHeld { path, .. } | FilesUnsent { path, .. } | PathKept { path, .. } => {
                 format!("files {path}")
             }
+            FilesDeleted { path, .. } | FilesKept { path, .. } => format!("files {path}"),
             SourceChanged { image } => format!("image {image}"),
             KeyAdded { key, .. } | KeyChanged { key, .. } => format!("key {key}"),
             // "Copies" are backups, and their "place" is where they are stored.
@@ -326,6 +334,25 @@ impl PlannedChange {
                 format!("{nodes} machines, {}", price.as_deref().unwrap_or("price unknown"))
             }
             FilesHeld { files, .. } => format!("held back, because they would replace {files}"),
+            FilesDeleted { files, .. } => {
+                const NAMED_MAX: usize = 50;
+                let named = files[..files.len().min(NAMED_MAX)].join(", ");
+                match files.len().saturating_sub(NAMED_MAX) {
+                    0 => format!("deletes {named}"),
+                    more => {
+                        format!("deletes {named} and {more} more, which `disco plan --json` lists")
+                    }
+                }
+            }
+            FilesKept { command, .. } if command.is_empty() => {
+                "stays as it is deployed, because this folder lacks it".into()
+            }
+            FilesKept { count: 1, command, .. } => {
+                format!("keeps 1 file that this folder lacks; `{command}` deletes it")
+            }
+            FilesKept { count, command, .. } => {
+                format!("keeps {count} files that this folder lacks; `{command}` deletes them")
+            }
             FilesUnsent { path, files } => format!(
                 "files written by a local run are not sent: {files}; `--send-files {}` sends \
                  them",

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     base::{digest::Digest, limits::NAME_BYTES_MAX, names::ProjectName},
+    projects::uploads::EarlierUpload,
     services::{
         container::{
             ContainerSpec, FILES_SUFFIX, Image, LocationInVolume, Mount, MountSource,
@@ -53,6 +54,8 @@ pub struct RequiredUpload {
     pub is_written: bool,
     /// True if that volume exists already, so that the services can run without the content.
     pub has_volume: bool,
+    /// The upload from which the new one takes the files that the checkout lacks.
+    pub earlier: Option<EarlierUpload>,
 }
 
 /// What `disco` found at a path.

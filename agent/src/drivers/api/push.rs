@@ -18,8 +18,9 @@ use disco_model::{
     },
     cluster::node::NodeState,
     projects::builds::BuildOrder,
-    query::Principal,
+    query::{Answer, Principal, Request},
     services::image::{full_name, owner},
+    volumes::local_files::is_image_name,
 };
 use futures_lite::{AsyncWriteExt, FutureExt, StreamExt, future::pending, stream};
 use proto::{
@@ -216,7 +217,11 @@ impl Push {
 
         // Only an administrator may reuse the layers of any image. Anyone else could read another
         // project's data that way. `None` means that there is no restriction.
-        let readable = if self.is_admin { None } else { Some(related) };
+        let readable = if self.is_admin {
+            None
+        } else {
+            Some([related, self.earlier_uploads().await].concat())
+        };
         let image = self.receive(archive, readable).await?;
         let (managers, missing) = self.copy_to_managers(&image).await?;
 
@@ -283,6 +288,19 @@ impl Push {
         images.retain(|image| owner(&image.name) == owner(&self.name));
         images.sort_by_key(|image| (image.name != self.name, Reverse(image.pushed_ms)));
         Ok(images.iter().take(RELATED_MAX).filter_map(|image| image.digest.parse().ok()).collect())
+    }
+
+    /// Returns the project's stored uploads, if this push is an upload too. After a rollback, it
+    /// builds on one that is not the previous image of its name.
+    async fn earlier_uploads(&self) -> Vec<Digest> {
+        let (Some(project), true) = (owner(&self.name), is_image_name(&self.name)) else {
+            return Vec::new();
+        };
+        let request = Request::Uploads { project, sender: None };
+        match self.api.replica.ask(Principal::Admin, request).await {
+            Answer::Uploads { images, .. } => images,
+            _ => Vec::new(),
+        }
     }
 
     /// Stores the image from `archive` on this node, by piping it to the child process that parses

@@ -1,8 +1,8 @@
 //! The commands that users of Docker Compose know.
 
 use super::{
-    ADD_PROTECTION, Command, ComposeFiles, PROFILE, REMOVE_VAR, RESET_OPTIONS, SEND_FILES,
-    SEND_VAR, SHARE, STALE, Spec, YES,
+    ADD_PROTECTION, Command, ComposeFiles, DELETE_FILES, PROFILE, REMOVE_VAR, RESET_OPTIONS,
+    SEND_FILES, SEND_VAR, SHARE, STALE, Spec, YES,
     folder::{ENV_FILE, FILE, NO_WAIT},
 };
 use crate::{
@@ -310,6 +310,7 @@ pub const SPECS: &[Spec] = &[
             _ = SHARE,
             _ = ADD_PROTECTION,
             _ = SEND_FILES,
+            _ = DELETE_FILES,
             _ = SEND_VAR,
             _ = REMOVE_VAR,
             _ = RESET_OPTIONS,

@@ -1,8 +1,8 @@
 //! The commands that create, show, change and remove a project folder's cluster.
 
 use super::{
-    ADD_PROTECTION, Command, ComposeFiles, PROJECT, REMOVE_VAR, RESET_OPTIONS, SEND_FILES,
-    SEND_VAR, SHARE, STALE, Spec, VolumeCommand, YES,
+    ADD_PROTECTION, Command, ComposeFiles, DELETE_FILES, PROJECT, REMOVE_VAR, RESET_OPTIONS,
+    SEND_FILES, SEND_VAR, SHARE, STALE, Spec, VolumeCommand, YES,
 };
 use crate::args::{
     spec::{
@@ -233,7 +233,7 @@ The exit status is 1 if a check finds an error. Warnings alone leave it at 0.",
     },
     command! {
         words: ["plan"],
-        flags: [_ = SHARE, _ = ADD_PROTECTION, _ = SEND_FILES, _ = SEND_VAR, _ = REMOVE_VAR],
+        flags: [_ = SHARE, _ = ADD_PROTECTION, _ = SEND_FILES, _ = DELETE_FILES, _ = SEND_VAR, _ = REMOVE_VAR],
         summary: "show what `disco apply` would change",
         about: "Use this command to review your edits before you deploy them. The cluster runs the function configure(cluster) of this
 folder's cluster.js as a trial, which changes nothing.
@@ -257,6 +257,7 @@ The exit status is 0 if nothing would change, 2 if something would, and 1 if the
             _ = SHARE,
             _ = ADD_PROTECTION,
             sent_files = SEND_FILES,
+            deleted_files = DELETE_FILES,
             sent = SEND_VAR,
             removed = REMOVE_VAR,
             _ = RESET_OPTIONS,
@@ -275,6 +276,10 @@ The exit status is 1 if a service has failed, or if cluster.js fails. A cluster.
             }
             if rollback && !sent_files.is_empty() {
                 return Err(Failure::error("--send-files cannot be used with --rollback")
+                    .hint("leave it out: a rollback uses the files of its version"));
+            }
+            if rollback && !deleted_files.is_empty() {
+                return Err(Failure::error("--delete-files cannot be used with --rollback")
                     .hint("leave it out: a rollback uses the files of its version"));
             }
             if !rollback && let Some(text) = number {

@@ -265,6 +265,11 @@ pub(super) const SEND_FILES: Repeated = repeated(
     "PATH...",
     "upload this path even if a local run wrote its files, or a move from Docker left it on the server",
 );
+pub(super) const DELETE_FILES: Repeated = repeated(
+    "delete-files",
+    "PATH...",
+    "delete the uploaded files of this mounted folder that your folder lacks, even those of others",
+);
 pub(super) const SEND_VAR: Repeated = repeated(
     "send-var",
     "NAME...",

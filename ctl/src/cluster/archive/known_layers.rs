@@ -100,7 +100,7 @@ fn digest_in_name(entry: &Entry) -> Option<Digest> {
 
 /// Creates an unlinked temporary file for `bytes` of data. Returns `None` on failure, or if the
 /// data would take more than half of the free disk space.
-pub(super) fn temporary_file(bytes: u64) -> Option<File> {
+pub fn temporary_file(bytes: u64) -> Option<File> {
     let folder = env::temp_dir();
     if disco_os::syscall::free_bytes(&folder).ok()? / 2 < bytes {
         return None;

@@ -3,6 +3,8 @@
 mod known_layers;
 mod resumable;
 
+pub(super) use known_layers::temporary_file;
+
 use super::client::{Client, mismatched};
 use crate::{
     folder::tar,

@@ -290,6 +290,19 @@ impl Client {
         .await
     }
 
+    /// Reads the listing of a stored upload, or parts of its layer.
+    pub async fn read_upload(
+        &mut self,
+        request: &v1::UploadRequest,
+    ) -> Result<Streaming<v1::FilePiece>, CallError> {
+        // The manager may first have to copy the upload from another one.
+        self.call_with_timeout(PLAN_MAX, worth_another_try, |mut grpc| {
+            let request = request.clone();
+            async move { grpc.read_upload(request).await }
+        })
+        .await
+    }
+
     /// Runs a program in the environment of a task. `inputs`: the messages after `start`. The
     /// program ends when `inputs` ends.
     pub async fn exec(

@@ -170,6 +170,13 @@ impl Disco for FalseNode {
     ) -> Result<Response<v1::Done>, Status> {
         Err(Status::unimplemented("not here"))
     }
+    type ReadUploadStream = Pin<Box<dyn Stream<Item = Result<v1::FilePiece, Status>> + Send>>;
+    async fn read_upload(
+        &self,
+        _: Request<v1::UploadRequest>,
+    ) -> Result<Response<Self::ReadUploadStream>, Status> {
+        Err(Status::unimplemented("not here"))
+    }
     async fn newest_image(
         &self,
         _: Request<v1::ServiceName>,

@@ -5,7 +5,7 @@
 //! the fingerprints (hashes) of its uploads, to tell the user's edits from a colleague's deploys.
 
 use crate::{
-    cluster::local_images::listings,
+    cluster::{kept_files::UploadReader, local_images::listings},
     commands::session::ClusterSession,
     folder::{
         local_run::LocalRun,
@@ -107,13 +107,17 @@ impl ChangedUploads {
             let is_edited =
                 packed.as_ref().is_some_and(|it| !history.is_latest(path, &name, it.fingerprint));
             // Treat a missing path as an empty folder.
-            let packed = packed.or_else(|| PackedFiles::empty(path).ok())?;
+            let mut packed = packed.or_else(|| PackedFiles::empty(path).ok())?;
 
             // Skip the mount if the local files equal the deployed ones. Also skip an empty local
             // folder if a volume holds the data, because a deploy would leave that volume alone.
             let is_only_in_volume =
                 packed.is_folder && packed.is_empty && uploaded.volume.is_some();
             if is_only_in_volume || packed.matches(uploaded) {
+                continue;
+            }
+            let mut reader = UploadReader::new(&mut session.client, context, &project);
+            if Box::pin(reader.lacks_only_kept_files(packed, uploaded)).await {
                 continue;
             }
             uploads.push(ChangedUpload {

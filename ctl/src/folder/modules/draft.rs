@@ -16,6 +16,7 @@ use disco_compose::{
 };
 use disco_core::logic::levels;
 use disco_model::{
+    base::digest::Digest,
     projects::{
         plan_line::PlannedChange,
         project::ProjectName,
@@ -32,8 +33,10 @@ pub struct Draft {
     pub modules: Modules,
     pub scope: VersionScope,
     pub files: FileList,
-    /// Plan entries for the files that a local run has written, and that are therefore not sent.
-    pub unsent_files: Vec<PlannedChange>,
+    /// The fingerprints of the folder's own files, for the paths whose upload keeps deployed ones.
+    pub own_fingerprints: BTreeMap<String, Digest>,
+    /// Plan entries for the files that the uploads delete, keep or leave out.
+    pub file_notes: Vec<PlannedChange>,
     /// The stacks that have already been adjusted to their record of a migration from Docker, by
     /// `TakenOver::adjust_draft`.
     pub taken_over: BTreeSet<String>,

@@ -8,7 +8,8 @@ use crate::folder::sources::Listings;
 use disco_model::base::{codec, digest::Digest};
 use disco_os::process::replace_unsynced;
 use std::{
-    fs,
+    fs::{self, File},
+    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -80,6 +81,41 @@ impl UploadCache {
     fn file_of_sent(&self, name: &str) -> Option<PathBuf> {
         let name = codec::fingerprint(name.as_bytes());
         Some(self.file.as_ref()?.with_extension(format!("{name:016x}.sent")))
+    }
+
+    /// Whether the cached digests are for this `stamp`, so that it differs after any further change.
+    pub(super) fn trusts(&self, stamp: u64) -> bool {
+        let stored = self.file.as_ref().and_then(|file| fs::read(file).ok()).unwrap_or_default();
+        codec::decode::<(u64, Digest, u64, Digest)>(&stored).is_ok_and(|it| it.0 == stamp)
+    }
+
+    /// Reads a slot, a further file of this path's cache.
+    pub(super) fn load(&self, slot: &str) -> Option<Vec<u8>> {
+        fs::read(self.file_of_slot(slot)?).ok()
+    }
+
+    pub(super) fn save(&self, slot: &str, bytes: &[u8]) {
+        if let Some(file) = self.file_of_slot(slot) {
+            save(&file, bytes);
+        }
+    }
+
+    pub fn open(&self, slot: &str) -> Option<File> {
+        File::open(self.file_of_slot(slot)?).ok()
+    }
+
+    /// Replaces a slot by an empty file, and opens it. A command that has the old file open can
+    /// still read it.
+    pub fn create(&self, slot: &str) -> Option<File> {
+        let path = self.file_of_slot(slot)?;
+        let _ = fs::create_dir(path.parent()?);
+        let _ = fs::remove_file(&path);
+        File::options().read(true).write(true).create_new(true).mode(0o600).open(path).ok()
+    }
+
+    fn file_of_slot(&self, slot: &str) -> Option<PathBuf> {
+        let slot = codec::fingerprint(slot.as_bytes());
+        Some(self.file.as_ref()?.with_extension(format!("{slot:016x}.slot")))
     }
 
     /// Drops the cached digests, so that the next command reads the files.

@@ -4,8 +4,8 @@
 //! as after a full upload, which does not depend on any other. It also checks the layer's digest,
 //! and refuses the patch if the record of the last upload is wrong or the earlier layer is gone.
 
-use super::{Entry, EntryKind, PackedFiles};
-use crate::folder::tar::{END, padding};
+use super::PackedFiles;
+use crate::folder::tar::END;
 use disco_model::base::{codec, digest::Digest};
 use disco_os::archive::patch::{self, Step};
 use std::{
@@ -26,10 +26,21 @@ pub struct Changes {
 }
 
 impl PackedFiles {
-    /// Compares the files with their last upload as the image `name`. Returns `None` if that upload
-    /// is unknown, or has none of these entries.
+    /// Compares the files with their last upload as the image `name`, or else with the deployed
+    /// upload whose files they keep. Returns `None` if neither is known, or has any of these
+    /// entries.
     pub fn changes(&self, name: &str) -> Option<Changes> {
-        let (base, sent) = self.last_sent(name)?;
+        let (base, sent) = match (&self.base, self.last_sent(name)) {
+            (Some(base), _) if self.is_reused() => {
+                let added = END.len() as u64;
+                let steps =
+                    vec![Step { offset: 0, kept: base.layer_bytes.checked_sub(added)?, added }];
+                return Some(Changes { base: base.layer, steps, added: vec![Range::default()] });
+            }
+            (Some(base), Some(sent)) if sent.0 == base.layer => sent,
+            (Some(base), _) => (base.layer, base.layout()),
+            (None, sent) => sent?,
+        };
         let mut places = HashMap::new();
         let mut end = 0_u64;
         for (stamp, bytes) in sent {
@@ -84,7 +95,7 @@ impl PackedFiles {
             let stamps = self.entries.iter().map(|entry| entry.stamp);
             layer == self.digests.layer && stamps.eq(sent.iter().map(|(stamp, _)| *stamp))
         });
-        if !is_noted {
+        if !is_noted && !self.is_reused() {
             let entries = self.entries.iter().map(|entry| (entry.stamp, entry.layer_bytes()));
             let sent: Sent = (self.digests.layer, entries.collect());
             self.cache.save_sent(name, &codec::encode(&sent));
@@ -93,16 +104,6 @@ impl PackedFiles {
 
     fn last_sent(&self, name: &str) -> Option<Sent> {
         codec::decode(&self.cache.sent(name)?).ok()
-    }
-}
-
-impl Entry {
-    /// The entry's length in the layer.
-    fn layer_bytes(&self) -> u64 {
-        let mut header = Vec::new();
-        self.header().write(&mut header).expect("writing to a Vec cannot fail");
-        let bytes = if let EntryKind::File { bytes } = self.what { bytes } else { 0 };
-        header.len() as u64 + bytes + padding(bytes).len() as u64
     }
 }
 

@@ -6,17 +6,24 @@
 
 mod cache;
 mod changes;
+mod deployed;
+mod keeping;
+mod uploader;
 
 pub use cache::UploadCache;
+pub use deployed::DeployedFiles;
+pub use keeping::digest_of_content;
+pub use uploader::Uploader;
 
 use crate::{
     folder::{
         guard::{STATE_FOLDER, has_keys, outside},
-        sources::{settled_at, stamp_of},
+        sources::{scripts_in, settled_at, stamp_of},
         tar::{END, Header, Kind, padding},
     },
     terminal::{message::Failure, text::size},
 };
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use cache::Hashed;
 use disco_model::{
     base::{
@@ -24,6 +31,7 @@ use disco_model::{
         digest::Digest,
         limits::{LAYER_DEPTH_MAX, LOCAL_FILES_BYTES_MAX},
     },
+    projects::uploads::{RECORD_KEY, UploadRecord},
     services::container::{CONTENT, LocalFiles, PackedContent},
 };
 use ring::digest::{Context as Hash, SHA256};
@@ -32,9 +40,10 @@ use std::{
     io::{self, BufWriter, ErrorKind, Read as _, Write},
     os::unix::{
         ffi::{OsStrExt as _, OsStringExt as _},
-        fs::{MetadataExt as _, PermissionsExt as _},
+        fs::{FileExt as _, MetadataExt as _, PermissionsExt as _},
     },
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -58,15 +67,22 @@ pub struct PackedFiles {
     /// Files like `.env`, which often contain passwords.
     pub private: Vec<PathBuf>,
     entries: Vec<Entry>,
+    /// A hash of the stamps of the local entries.
+    stamp: u64,
+    /// The names that Disco's own scripts would have in the layer.
+    scripts: Vec<Vec<u8>>,
     layer_bytes: u64,
-    /// The image's configuration, its manifest and its index.
-    documents: [String; 3],
+    record: Option<UploadRecord>,
+    /// The deployed upload from which the layer has files.
+    base: Option<DeployedFiles>,
     cache: UploadCache,
 }
 
 #[derive(Debug)]
 struct Entry {
     path: PathBuf,
+    /// For a deployed file that stays: an open file with its content at this offset.
+    stored: Option<(Arc<File>, u64)>,
     name: Vec<u8>,
     mode: u32,
     owner: (u32, u32),
@@ -131,6 +147,8 @@ impl PackedFiles {
         let key_folder_inode = key_folder.map(|metadata| (metadata.dev(), metadata.ino()));
         let mut scan = Scan { key_folder_inode, copies: copies.to_vec(), cache, ..Scan::default() };
         let original = resolve_in_project(folder, path)?;
+        let name_of = |script: PathBuf| Path::new(CONTENT).join(script).into_os_string().into_vec();
+        scan.scripts = scripts_in(&original, folder).into_iter().map(name_of).collect();
         let source = scan.copy_of(&original).unwrap_or_else(|| original.clone());
 
         // If the path itself is a symbolic link, follow it, as Docker does. If it leads out of the
@@ -169,6 +187,7 @@ impl PackedFiles {
     pub fn empty(path: &str) -> Result<PackedFiles, Failure> {
         let folder = Entry {
             path: path.into(),
+            stored: None,
             name: CONTENT.into(),
             mode: 0o755,
             owner: (0, 0),
@@ -192,7 +211,7 @@ impl PackedFiles {
     ) -> Result<PackedFiles, Failure> {
         // Besides the entries to pack, the scan has listed what cannot be sent, like sockets
         // (`left_out`), and files that often hold passwords, like `.env` (`private`).
-        let Scan { entries, left_out, private, settled_at, cache, .. } = scan;
+        let Scan { entries, left_out, private, scripts, settled_at, cache, .. } = scan;
 
         let user_id = rustix::process::geteuid().as_raw();
         let stamps = Vec::from_iter(entries.iter().map(|entry| entry.stamp));
@@ -201,8 +220,7 @@ impl PackedFiles {
             .hashed(stamp, settled_at, || hash_layer(&entries, user_id))
             .map_err(|error| Failure::negative(format!("cannot pack {path}")).caused_by(&error))?;
 
-        let documents = documents_of(layer, layer_bytes);
-        let [_, manifest, _] = &documents;
+        let [_, manifest, _] = &documents_of(layer, layer_bytes, None);
         Ok(PackedFiles {
             digests: PackedContent { image: digest_of(manifest), layer },
             fingerprint,
@@ -213,10 +231,21 @@ impl PackedFiles {
             left_out,
             private,
             entries,
+            stamp,
+            scripts,
             layer_bytes,
-            documents,
+            record: None,
+            base: None,
             cache,
         })
+    }
+
+    /// Completes the image with the record of who has uploaded its files. Call this after the last
+    /// change of the layer, because it computes the image's digest.
+    pub fn set_record(&mut self, record: UploadRecord) {
+        let [_, manifest, _] = &documents_of(self.digests.layer, self.layer_bytes, Some(&record));
+        self.digests.image = digest_of(manifest);
+        self.record = Some(record);
     }
 
     /// Returns a digest of the files' names, contents, link targets and execute bits. A shell
@@ -251,7 +280,7 @@ impl PackedFiles {
 
     /// Whether these files have the same content as the upload that `mount` refers to, whatever
     /// their modification times are.
-    pub fn matches(mut self, mount: &LocalFiles) -> bool {
+    pub fn matches(&mut self, mount: &LocalFiles) -> bool {
         if let Some(fingerprint) = mount.fingerprint {
             return fingerprint == self.fingerprint;
         }
@@ -314,7 +343,8 @@ impl PackedFiles {
         write_header(name, bytes, &mut to)?;
         write_content(&mut to)?;
         to.write_all(padding(bytes))?;
-        for (name, text) in ["config", "manifest", "index.json"].into_iter().zip(&self.documents) {
+        let documents = documents_of(self.digests.layer, self.layer_bytes, self.record.as_ref());
+        for (name, text) in ["config", "manifest", "index.json"].into_iter().zip(&documents) {
             write_header(name, text.len() as u64, &mut to)?;
             to.write_all(text.as_bytes())?;
             to.write_all(padding(text.len() as u64))?;
@@ -355,10 +385,32 @@ impl Entry {
     /// Writes what follows the header: for a file, its content and padding.
     fn write_content(&self, to: &mut impl Write) -> io::Result<()> {
         let EntryKind::File { bytes } = self.what else { return Ok(()) };
-        if io::copy(&mut File::open(&self.path)?.take(bytes), to)? != bytes {
+        if let Some((file, offset)) = &self.stored {
+            let mut piece = Vec::new();
+            for start in (0..bytes).step_by(PIECE) {
+                piece.resize((bytes - start).min(PIECE as u64) as usize, 0);
+                file.read_exact_at(&mut piece, offset + start)?;
+                to.write_all(&piece)?;
+            }
+        } else if io::copy(&mut File::open(&self.path)?.take(bytes), to)? != bytes {
             return Err(changed());
         }
         to.write_all(padding(bytes))
+    }
+
+    fn content_bytes(&self) -> u64 {
+        if let EntryKind::File { bytes } = self.what { bytes } else { 0 }
+    }
+
+    fn header_bytes(&self) -> u64 {
+        let mut header = Vec::new();
+        self.header().write(&mut header).expect("writing to a Vec cannot fail");
+        header.len() as u64
+    }
+
+    /// The entry's length in the layer.
+    fn layer_bytes(&self) -> u64 {
+        self.header_bytes() + self.content_bytes() + padding(self.content_bytes()).len() as u64
     }
 }
 
@@ -382,10 +434,12 @@ fn hash_layer(entries: &[Entry], user_id: u32) -> io::Result<Hashed> {
 
 /// Builds the configuration, manifest and index that the OCI image specification requires for a
 /// `layer` of `bytes`. They specify no platform, because plain files work on all platforms.
-fn documents_of(layer: Digest, bytes: u64) -> [String; 3] {
+fn documents_of(layer: Digest, bytes: u64, record: Option<&UploadRecord>) -> [String; 3] {
     let descriptor =
         |text: &str| format!(r#"{{"digest":"{}","size":{}}}"#, digest_of(text), text.len());
-    let config = format!(r#"{{"rootfs":{{"type":"layers","diff_ids":["{layer}"]}}}}"#);
+    let record = record.map(|it| STANDARD.encode(codec::encode(it)));
+    let record = record.map(|it| format!(r#","{RECORD_KEY}":"{it}""#)).unwrap_or_default();
+    let config = format!(r#"{{"rootfs":{{"type":"layers","diff_ids":["{layer}"]}}{record}}}"#);
     let layers = format!(r#"[{{"digest":"{layer}","size":{bytes}}}]"#);
     let manifest =
         format!(r#"{{"schemaVersion":2,"config":{},"layers":{layers}}}"#, descriptor(&config));
@@ -414,6 +468,8 @@ struct Scan {
     key_folder_inode: Option<(u64, u64)>,
     /// Pairs of a path and the saved copy to read instead; see `PackedFiles::with_copies`.
     copies: Vec<(PathBuf, PathBuf)>,
+    /// The names in the layer to leave out, because they are Disco's own scripts.
+    scripts: Vec<Vec<u8>>,
     entries: Vec<Entry>,
     left_out: Vec<PathBuf>,
     private: Vec<PathBuf>,
@@ -458,7 +514,9 @@ impl Scan {
             let metadata =
                 fs::symlink_metadata(&path).map_err(|error| unreadable(&path, &error))?;
             let name = [parent, b"/", entry.file_name().as_bytes()].concat();
-            self.add(path, name, &metadata, depth)?;
+            if !self.scripts.contains(&name) {
+                self.add(path, name, &metadata, depth)?;
+            }
         }
         Ok(())
     }
@@ -505,6 +563,7 @@ impl Scan {
             children.sort_by_cached_key(fs::DirEntry::file_name);
             self.entries.push(Entry {
                 path,
+                stored: None,
                 name: name.clone(),
                 mode,
                 owner,
@@ -517,6 +576,7 @@ impl Scan {
             let target = fs::read_link(&path).map_err(failed)?.into_os_string().into_vec();
             self.entries.push(Entry {
                 path,
+                stored: None,
                 name,
                 mode: 0o777,
                 owner,
@@ -531,6 +591,7 @@ impl Scan {
             }
             self.entries.push(Entry {
                 path,
+                stored: None,
                 name,
                 mode,
                 owner,
@@ -690,6 +751,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         write(&folder.path().join(".disco/admin.key"), "secret");
         write(&folder.path().join("a"), "a");
+        write(&folder.path().join("cluster.js"), "a webhook");
         for path in [
             "./../x",
             "./a/../../x",
@@ -704,6 +766,10 @@ mod tests {
         let all = PackedFiles::of(folder.path(), "./").unwrap().expect("it is there");
         let names: Vec<&[u8]> = all.entries.iter().map(|entry| &entry.name[..]).collect();
         assert_eq!(names, [&b"content"[..], b"content/a"]);
+        assert_eq!(
+            PackedFiles::of(folder.path(), "./cluster.js").unwrap().unwrap().entries.len(),
+            1
+        );
         File::create(folder.path().join("large"))
             .unwrap()
             .set_len(LOCAL_FILES_BYTES_MAX + 1)

@@ -4,6 +4,7 @@
 //! the image, the manager fetches it from another node and forwards it to the worker.
 
 pub(super) mod devices;
+pub(super) mod uploads;
 
 use super::{Api, artifact::ArtifactStream, tasks::logs::Replies};
 use crate::drivers::{

@@ -8,7 +8,7 @@ use crate::drivers::api::{
     Api,
     activity::ActivityKind,
     authorizer::denied,
-    backup, image_lookup, machine, push, split_caller,
+    backup, image_lookup, images, machine, push, split_caller,
     tasks::{exec, history, logs, tunnel, usage},
     volumes, watch,
 };
@@ -318,6 +318,26 @@ impl Disco for DiscoService {
         let check_access =
             move || api.authorizer.admin_manager_or_deployer(&caller, "push images").map(drop);
         Ok(Response::new(logs::while_allowed(progress, check_access)))
+    }
+
+    type ReadUploadStream = logs::Replies<v1::FilePiece>;
+
+    /// Streams the listing or the files of a stored upload.
+    async fn read_upload(
+        &self,
+        request: Request<v1::UploadRequest>,
+    ) -> Result<Response<Self::ReadUploadStream>, Status> {
+        let principal = self.0.authorizer.admin_manager_or_deployer(&request, "read uploads")?;
+        self.0.activity.note(ActivityKind::ClientRequest);
+        let api = self.0.clone();
+        let (caller, request) = split_caller(request);
+        let sender = api.authorizer.user_public_key(&caller);
+        let pieces = images::uploads::read(&api, principal, sender, request).await?;
+
+        // Keep checking the caller's rights, and end the stream if its certificate is revoked.
+        let check_access =
+            move || api.authorizer.admin_manager_or_deployer(&caller, "read uploads").map(drop);
+        Ok(Response::new(logs::while_allowed(pieces, check_access)))
     }
 
     type VolumeStream = volumes::VolumeReplies;

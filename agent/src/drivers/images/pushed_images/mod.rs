@@ -1,6 +1,7 @@
 //! Images that users have uploaded (pushed) to the cluster. Every manager keeps a copy of each such
 //! image, so that no image is lost if one node fails.
 
+mod reading;
 mod upload;
 
 use super::{

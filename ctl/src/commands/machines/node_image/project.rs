@@ -153,7 +153,8 @@ impl EvaluatedProject {
 
         // Pack the mounted files.
         let files =
-            LocalFiles::pack(context, out, &plan_file_uploads(&declaration), &mut draft).await?;
+            LocalFiles::pack(context, out, None, &plan_file_uploads(&declaration), &mut draft)
+                .await?;
         validate_project(out, declaration.clone(), &draft)?;
         for (name, packed) in files.archives() {
             packed.write(create_archive(&name)?).map_err(unwritable(&staging))?;
@@ -243,7 +244,7 @@ fn plan_file_uploads(declaration: &Declaration) -> v1::PlanReply {
         let is_writable =
             writable_paths.contains(&path) || volume_folders.locate(&path, is_file).is_some();
         // `written` means that services may write there. A new cluster has no volumes yet.
-        v1::WantedFiles { written: is_writable, has_volume: false, path }
+        v1::WantedFiles { written: is_writable, has_volume: false, path, earlier: None }
     };
 
     // Nothing has been uploaded yet, so `missing_files` returns all mounted paths.

@@ -121,7 +121,7 @@ pub async fn send_local(folder: &mut Folder) -> Result<(), Failure> {
     let mut planner =
         Planner::new(session, draft, Intent::new(Command::Restore, Caller::Yes)).await?;
     planner.upload_images_and_request_plan(session).await?;
-    planner.files.send(&mut session.client, session.out, &planner.project).await
+    planner.files.send(&mut session.client, &session.context, session.out, &planner.project).await
 }
 
 /// Returns a session with the folder's cluster. The session takes over the folder's client.

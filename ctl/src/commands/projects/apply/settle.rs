@@ -360,7 +360,7 @@ impl Settled {
 
         session.client.ensure_read_group(last_reads.clone());
         let files = std::mem::take(&mut planner.files);
-        files.send(&mut session.client, session.out, &planner.project).await?;
+        files.send(&mut session.client, &session.context, session.out, &planner.project).await?;
         if plan.stores_nothing(&planner.intent) {
             files.note_in_folder(&session.context)?;
             return Ok(Sent {

@@ -173,6 +173,11 @@ impl Replica {
             (Request::DeviceImages { device, digest }, Principal::Admin) => {
                 self.handle_device_images(ticket, device, digest)
             }
+            (Request::Uploads { project, sender }, Principal::Admin) => {
+                let images = self.state.upload_images_of(&project);
+                let reader = self.state.author_of(sender.as_ref());
+                self.outbox.reply(ticket, Answer::Uploads { images, reader })
+            }
             (Request::DeviceArchitectures, Principal::Admin) => {
                 self.handle_device_architectures(ticket)
             }

@@ -20,6 +20,7 @@ pub(super) mod scopes;
 pub(super) mod script;
 pub(super) mod secrets;
 mod unfilled_secrets;
+mod uploads;
 mod variables;
 mod version_diff;
 pub(super) mod versions;

@@ -244,7 +244,8 @@ impl State {
         let of_projects = self
             .images_of_versions()
             .map(|(name, _)| full_name(name))
-            .chain(self.files_of_modules().map(|image| image.name));
+            .chain(self.files_of_modules().map(|image| image.name))
+            .chain(self.upload_names_of_volumes());
         let builders =
             self.script.builds.iter().map(|options| options.image.clone()).chain([BUILDER.into()]);
         specs.flat_map(|spec| image_names(spec)).chain(of_projects).chain(builders).collect()

@@ -196,7 +196,14 @@ impl Planner {
         let is_build_command = intent.command == Command::Build;
         let has_files = !plan.reply.local_files.is_empty() && !is_build_command;
         if has_files {
-            self.files = LocalFiles::pack(context, *out, &plan.reply, draft).await?;
+            self.files = LocalFiles::pack(
+                context,
+                *out,
+                Some((&mut *client, &*project)),
+                &plan.reply,
+                draft,
+            )
+            .await?;
         }
 
         // An image is uploaded only if the cluster lacks it. A cached list of the cluster's images
@@ -228,8 +235,9 @@ impl Planner {
         if plan.reply.local_files.is_empty() {
             return Ok(plan);
         }
-        self.files =
-            LocalFiles::pack(&session.context, session.out, &plan.reply, &mut self.draft).await?;
+        let ClusterSession { client, context, out } = session;
+        let cluster = Some((client, &self.project));
+        self.files = LocalFiles::pack(context, *out, cluster, &plan.reply, &mut self.draft).await?;
         self.request_plan(session).await
     }
 

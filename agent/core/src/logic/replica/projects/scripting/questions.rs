@@ -688,14 +688,15 @@ fn missing_files(
         .then(|| VolumeRoots::new(declared.services.values(), &state.local_volumes(project)));
     let volume_exists_for = |path: &str| state.has_volume_for_path(project, path);
 
+    let uploads = std::cell::LazyCell::new(|| state.uploads_of(project));
+
     let describe = |path: String| {
         let root = roots.as_ref().and_then(|roots| root_of(&path, roots));
-        RequiredUpload {
-            // Whether services may write here: the path is mounted writable, or is inside a volume.
-            is_written: root.is_some() || written_paths.contains(&path),
-            has_volume: volume_exists_for(&path) || root.as_deref().is_some_and(volume_exists_for),
-            path,
-        }
+        // Whether services may write here: the path is mounted writable, or is inside a volume.
+        let is_written = root.is_some() || written_paths.contains(&path);
+        let has_volume = volume_exists_for(&path) || root.as_deref().is_some_and(volume_exists_for);
+        let earlier = uploads.earlier(&path, is_written, has_volume);
+        RequiredUpload { path, is_written, has_volume, earlier }
     };
     declared.missing_files().into_iter().map(describe).collect()
 }
