@@ -466,6 +466,10 @@ pub enum Effect {
     /// Back up a volume into its repository, or restore the volume from there. Several orders are
     /// backups that share one pause. Each order is answered by `BackupFinished`.
     BackUpOrRestore(Vec<BackupOrder>),
+    /// Let the running backup of the volume with this number ignore its `rate`. There is no answer.
+    LiftBackupRate {
+        volume: u64,
+    },
     /// Delete old backups from a repository; answered by `Pruned`.
     Prune(Box<PruneOrder>),
     /// Move a repository; answered by `Transferred`. Only one `Transfer` or `Prune` runs at a time,

@@ -256,6 +256,7 @@ impl MainLoop {
                     if is_on_node { work.detach() } else { self.bucket_backups.push(work) }
                 }
             }
+            Effect::LiftBackupRate { volume } => self.api.backup_rates.lift(volume),
             Effect::Prune(order) => self.pruning = Some(pruning::carry_out(&self.api, *order)),
             Effect::Transfer(order) => self.pruning = Some(transfer::carry_out(&self.api, *order)),
             Effect::StopPruning => self.pruning = None,

@@ -14,6 +14,7 @@ use crate::drivers::{
         keeper,
         keeper::{NodeFiles, RepositoryStore},
         place::PlaceFolder,
+        rate_limit::RateLimit,
         shared_pause::SharedPause,
     },
     images::RegistryLogin,
@@ -93,12 +94,13 @@ const BEFORE_MAX: Duration = Duration::from_secs(3600);
 pub fn carry_out(api: &Arc<Api>, order: BackupOrder, pause: SharedPause) -> smol::Task<()> {
     let api = api.clone();
     let spawner = api.peers.spawner().clone();
+    let rate = order.rate.map(|rate| api.backup_rates.limit(order.volume, rate));
     let work = async move {
         let timeout = async {
             async_io::Timer::after(Duration::from_millis(COPY_MS_MAX)).await;
             Err(refuse("unavailable", "the backup has taken too long"))
         };
-        let outcome = run_backup_or_restore(&api, &order, pause)
+        let outcome = run_backup_or_restore(&api, &order, rate, pause)
             .or(timeout)
             .await
             .unwrap_or_else(|status| BackupOutcome::Failed(status.message().to_owned()));
@@ -573,22 +575,13 @@ async fn run_pre_backup_command(api: &Arc<Api>, order: &BackupOrder) -> Result<(
     })
 }
 
-/// Limits the transfer rate: waits as long as it would take to send `bytes` at `rate` bytes per
-/// second. `free_at` is the time at which the wait for the previous bytes ended.
-async fn pace(free_at: &mut Instant, bytes: usize, rate: u64) {
-    // Timers can fire late. Let the transfer catch up afterwards, but by no more than 50 ms.
-    let earliest = Instant::now().checked_sub(Duration::from_millis(50)).unwrap_or(*free_at);
-    *free_at =
-        earliest.max(*free_at) + Duration::from_micros(bytes as u64 * 1_000_000 / rate.max(1));
-    async_io::Timer::at(*free_at).await;
-}
-
 /// Runs the backup or restore of a volume that `order` describes, and returns the checked outcome.
 /// Relays the messages between the `holder`, which is the node that has the volume, and the
 /// `keeper`, which is the node or bucket that stores the backups.
 async fn run_backup_or_restore(
     api: &Arc<Api>,
     order: &BackupOrder,
+    rate: Option<RateLimit>,
     mut pause: SharedPause,
 ) -> Result<BackupOutcome, Status> {
     pause.take_turn().await;
@@ -628,7 +621,7 @@ async fn run_backup_or_restore(
     };
     let report_progress =
         |progress| api.replica.report(Input::BackupProgressed { volume, progress });
-    let mut outcome = relay(holder, keeper, order.rate, Some(&mut pause), report_progress).await?;
+    let mut outcome = relay(holder, keeper, rate, Some(&mut pause), report_progress).await?;
 
     // Backups of one moment get the same time, so that `--at` selects all of them or none.
     if let (BackupOutcome::BackedUp(backup), Some(after)) = (&mut outcome, pause.paused_after()) {
@@ -665,20 +658,20 @@ fn checked_outcome(outcome: BackupOutcome, order: &BackupOrder) -> BackupOutcome
 }
 
 /// Relays messages between `holder`, a process that works on a backup repository, and `keeper`, the
-/// node or bucket that stores it, until the process reports its outcome. `rate` limits the traffic,
-/// in bytes per second. `pause` is where a backup meets the others that share its pause.
+/// node or bucket that stores it, until the process reports its outcome. `rate` limits the traffic.
+/// `pause` is where a backup meets the others that share its pause.
 ///
 /// Fails if either side breaks off or is silent for `SILENCE_MAX`, or if nothing has been relayed
 /// for `STILL_MAX`.
 pub(super) async fn relay(
     mut holder: CopyEndpoint,
     mut keeper: CopyEndpoint,
-    rate: Option<u64>,
+    mut rate: Option<RateLimit>,
     mut pause: Option<&mut SharedPause>,
     report_progress: impl Fn(BackupProgress),
 ) -> Result<BackupOutcome, Status> {
     keeper.last_message_at = Instant::now();
-    let [mut paced_until, mut last_relayed_at, mut last_reported_at] = [Instant::now(); 3];
+    let [mut last_relayed_at, mut last_reported_at] = [Instant::now(); 2];
     loop {
         if last_relayed_at.elapsed() > STILL_MAX {
             return Err(gone(holder.what, "has made no progress for a day"));
@@ -724,8 +717,8 @@ pub(super) async fn relay(
                     pause.meet().await;
                     holder.send(codec::encode(&FileAnswer::Done)).await?;
                 } else {
-                    if let Some(rate) = rate {
-                        pace(&mut paced_until, piece.len(), rate).await;
+                    if let Some(rate) = &mut rate {
+                        rate.pace(piece.len()).await;
                     }
                     let receiver = if from_holder { &mut keeper } else { &mut holder };
                     receiver.send(piece).await?;

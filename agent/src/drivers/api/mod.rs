@@ -98,6 +98,7 @@ pub struct Api {
     programs: ProgramStore,
     /// The folder in which this node keeps backups of volumes.
     backups_dir: PathBuf,
+    pub(crate) backup_rates: crate::drivers::copies::rate_limit::BackupRates,
     /// Limits how many programs are sent at once.
     fetches: Arc<smol::lock::Semaphore>,
 }
@@ -170,6 +171,7 @@ impl Api {
             artifacts: programs.artifacts(),
             programs,
             backups_dir: copies,
+            backup_rates: Default::default(),
             // Limits how many of those binaries are sent at once.
             fetches: Arc::new(smol::lock::Semaphore::new(ARTIFACT_FETCHES_MAX)),
         })

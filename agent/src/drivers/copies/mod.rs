@@ -7,4 +7,5 @@ pub mod bucket;
 pub(crate) mod keeper;
 pub(crate) mod place;
 pub(crate) mod pruning;
+pub(crate) mod rate_limit;
 pub mod shared_pause;

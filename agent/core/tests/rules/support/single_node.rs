@@ -83,6 +83,8 @@ pub struct World {
     pub daily_uploads: u32,
     /// The pending orders to back up, restore or move volumes.
     pub backup_orders: Vec<disco_model::volumes::copies::BackupOrder>,
+    /// The volumes whose running backups were freed from their rate.
+    pub lifted_rates: Vec<u64>,
     /// The notices that the leader has tried to post, with their ids.
     pub notices: Vec<(u64, disco_model::cluster::notice::Notice)>,
     /// The URLs of the heartbeats so far.
@@ -214,6 +216,7 @@ impl World {
             uploads: Vec::new(),
             daily_uploads: 0,
             backup_orders: Vec::new(),
+            lifted_rates: Vec::new(),
             heartbeats: Vec::new(),
             notices: Vec::new(),
             assignment,
@@ -321,6 +324,7 @@ impl World {
                 }
                 Effect::CallProvider { id, call, .. } => self.provider_calls.push((id, call)),
                 Effect::BackUpOrRestore(orders) => self.backup_orders.extend(orders),
+                Effect::LiftBackupRate { volume } => self.lifted_rates.push(volume),
                 Effect::Notify { id, notice } => self.notices.push((id, notice)),
                 Effect::Heartbeat(url) => self.heartbeats.push(url),
                 Effect::Task(call) => self.run(call),

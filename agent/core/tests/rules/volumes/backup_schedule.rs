@@ -3,6 +3,7 @@
 
 use crate::{
     cluster::time::{join, report_of, token},
+    projects::deploy_permissions::run_scripts,
     support::{
         cluster::{Cluster, copy},
         single_node::World,
@@ -20,7 +21,7 @@ use disco_model::{
     base::{ids::NodeId, limits::COPY_RATE},
     cluster::condition::DiskCleanupStep,
     command::Command,
-    projects::{change::ProjectChange, project::ProjectName},
+    projects::{change::ProjectChange, project::ProjectName, script::Declaration},
     query::{Principal, WriteOp},
     volumes::{
         backup_options::{BackupOptions, NIGHTLY, VolumeBackupOptions},
@@ -248,4 +249,49 @@ fn only_a_backup_that_nobody_waits_for_has_the_default_rate() {
         world.backup_orders.pop().expect("the backup has begun").rate
     };
     assert_eq!([false, true].map(rate_of_backup), [Some(COPY_RATE), None]);
+}
+
+/// Requests the backups one after the other, each a volume and whether a person asks for it.
+/// Returns the volumes whose backups have begun, and those among them whose rate was then lifted.
+fn begun_and_lifted(
+    services: &[(&str, &[&str])],
+    rate: Option<u64>,
+    requests: &[(&str, bool)],
+) -> [Vec<String>; 2] {
+    let mut world = World::new();
+    let modules = [("cluster.js".to_owned(), String::new())].into();
+    world.ask(Principal::Admin, WriteOp::Command(Command::ModulesPut(modules)));
+    let services = services.iter().map(|(name, volumes)| (name.to_string(), with("a", volumes)));
+    let declaration = Declaration {
+        services: services.collect(),
+        backups: Some(BackupOptions { rate, ..Default::default() }.into()),
+        ..Declaration::default()
+    };
+    world.advance(100);
+    run_scripts(&mut world, &declaration);
+    world.advance(2_000);
+    for &(name, is_requested) in requests {
+        let copy = Copy { name: name.into(), node: None, is_automatic: !is_requested };
+        world.ask(Principal::Admin, WriteOp::Command(Command::Volume(copy)));
+        world.advance(2_000);
+    }
+    let begun = world.backup_orders.iter();
+    let lifted = begun.clone().filter(|order| world.lifted_rates.contains(&order.volume));
+    [begun.map(|it| it.name.clone()).collect(), lifted.map(|it| it.name.clone()).collect()]
+}
+
+#[test]
+fn a_routine_backup_loses_the_default_rate_once_a_person_waits_behind_it() {
+    let apart = [("db", &["data"][..]), ("web", &["photos"])];
+    let routine_then = |name, is_requested| [("data", false), (name, is_requested)];
+    for name in ["data", "photos"] {
+        assert_eq!(begun_and_lifted(&apart, None, &routine_then(name, true)), [["data"]; 2]);
+    }
+    let together = [("db", &["data", "photos"][..])];
+    let [begun, lifted] = begun_and_lifted(&together, None, &[("photos", true)]);
+    assert_eq!((begun.len(), lifted), (2, vec!["data".to_owned()]), "they share a pause");
+
+    let stays = [vec!["data"], vec![]];
+    assert_eq!(begun_and_lifted(&apart, None, &routine_then("photos", false)), stays);
+    assert_eq!(begun_and_lifted(&apart, Some(COPY_RATE), &routine_then("photos", true)), stays);
 }

@@ -203,7 +203,7 @@ impl World {
                     Input::Transferred { from: order.from.0, to: order.to.0, problem: None };
                 self.later((1, 3_000), Event::Tell { host, life: Some(life), input });
             }
-            Effect::LeaveRepositories | Effect::StopPruning => {}
+            Effect::LeaveRepositories | Effect::StopPruning | Effect::LiftBackupRate { .. } => {}
             Effect::InspectPaths { node, address, paths } => {
                 let found = self
                     .host_at(&address)

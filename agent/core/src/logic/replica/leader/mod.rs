@@ -390,6 +390,7 @@ impl Replica {
                 leading.observed.succeeded(key);
             }
         }
+        self.lift_rates_of_awaited_backups();
 
         self.monitors.manager_search.invite_lost_nodes(
             &self.state,

@@ -6,6 +6,7 @@
 
 mod orders;
 mod outcomes;
+mod rate_limits;
 
 use crate::logic::{
     plan::CallKey,
@@ -46,6 +47,8 @@ pub(in crate::logic::replica) struct PendingCopyOrder {
     progress: Option<BackupProgress>,
     /// When the order was sent, a node that it needs had missed a report.
     was_node_silent: bool,
+    /// The order is for a backup that is limited to `COPY_RATE`, because nobody waits for it.
+    has_default_rate: bool,
 }
 
 impl Replica {
@@ -88,7 +91,11 @@ impl Replica {
         self.leading.as_mut()?.observed.begin(CallKey::CopyVolume(volume), self.now.mono);
         match order {
             Ok(order) => {
+                let options = self.state.project_backup_options(&order.name);
                 let pending = PendingCopyOrder {
+                    has_default_rate: order.rate.is_some()
+                        && !order.is_standby
+                        && options.is_none_or(|options| options.rate.is_none()),
                     standby_snapshot: if order.is_standby {
                         order.restore_from.clone()
                     } else {
