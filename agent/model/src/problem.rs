@@ -798,7 +798,8 @@ coded! {
             "disk {disk} costs money, but belongs to no volume: if you need none of its data, `aws \
              ec2 delete-volume --volume-id {disk}` deletes it",
 
-        /// The volume's newest backup is too old, or its last backup into a folder has failed.
+        /// The volume's newest backup is too old, or its last backup into a folder has failed. On
+        /// a single server's own disk, its backup has been due for three days.
         /// `age_ms` is `null` if the volume has no backup.
         CopyOverdue = "copy_overdue" {
             volume: String, age_ms: Option<u64>, why: Option<String>

@@ -270,6 +270,8 @@ pub(crate) const VOLUME_NAMES: u32 = 14;
 pub const EARLY_UPLOADS: u32 = 14;
 /// A single server without a backup destination makes scheduled backups on its own disk.
 pub(crate) const OWN_DISK_BACKUPS: u32 = 14;
+/// The state counts for how long such a backup has been due.
+pub(crate) const DUE_BACKUPS: u32 = 15;
 /// A repository records that its first backup is large, so that nothing waits for that backup.
 pub(crate) const LARGE_BACKUPS: u32 = 14;
 /// An apply, or a change of the authority, ends the wait after a failed certificate order.

@@ -463,6 +463,9 @@ pub const COPY_UNASKED_BYTES_MAX: u64 = 10 << 30;
 /// The scheduled backups of a single server never fill its own disk beyond this percentage, and
 /// neither do the backups of devices.
 pub const OWN_DISK_PERCENT_MAX: u8 = 80;
+/// A scheduled backup of a single server is a problem once it has been due for this much of the
+/// server's running time.
+pub const OWN_DISK_BACKUP_DUE_MS_MAX: u64 = 3 * DAY_MS;
 /// All stored data of a repository is read back within this time, a share after each backup.
 pub const COPIES_READ_WITHIN_MS: u64 = 7 * DAY_MS;
 /// The same for a bucket, whose downloads may cost money: half of it in the longest month.

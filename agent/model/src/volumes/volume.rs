@@ -72,6 +72,10 @@ pub struct VolumeRecord {
     /// Compose stack has taken it under that name yet (feature level 14).
     #[n(12)]
     pub is_named_by_user: Option<bool>,
+    /// For how long the volume's single server has been running while a scheduled backup was due
+    /// (feature level 15).
+    #[n(18)]
+    pub backup_due_ms: Option<u64>,
     /// How long the volume's device has been absent since the volume's newest backup, not counting
     /// a current absence (feature level 14, as is the next field).
     #[n(40)]
@@ -125,6 +129,7 @@ impl VolumeRecord {
             first_import: None,
             migrated_by: None,
             is_named_by_user: None,
+            backup_due_ms: None,
             absent_ms: None,
             backups_in_turn: None,
             removed_device: None,
@@ -522,6 +527,10 @@ pub enum VolumeChange {
     /// clock does not survive a reboot, and a wall clock may be wrong.
     #[n(27)]
     Waited(#[n(0)] u64),
+    /// Sets [`VolumeRecord::backup_due_ms`] of the volumes with these numbers, and clears it for all
+    /// others (feature level 15).
+    #[n(78)]
+    BackupsDue(#[n(0)] BTreeMap<u64, u64>),
     /// The updates that have waited since `since_ms` for a best-effort backup of the volume `name`
     /// continue without it.
     #[n(70)]
@@ -644,6 +653,7 @@ impl VolumeChange {
                 None => 7,
             }),
             Mirror { change, .. } => leader(change.feature_level()),
+            BackupsDue(_) => leader(15),
             BackUpInTurn { .. } | BackupOverdue { .. } | CopyIsLarge(_) => leader(14),
             Unpacked { images: Some(_), .. } => leader(12),
             // `Waited` advances the countdown until removed data is deleted.

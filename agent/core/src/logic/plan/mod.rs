@@ -296,6 +296,7 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
     volumes::disk_space::decide(input, &mut decisions);
     volumes::trash::decide(input, &mut decisions);
     volumes::backup_schedule::decide(input, &mut decisions);
+    volumes::due_backups::decide(input, &mut decisions);
     volumes::on_loss::decide(input, &mut decisions);
     services::reruns::decide(input, &mut decisions);
     volumes::standbys::decide(input, &mut decisions);

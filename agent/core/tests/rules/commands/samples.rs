@@ -479,7 +479,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 41] {
     })
 }
 
-fn volume_changes() -> [(&'static str, VolumeChange); 42] {
+fn volume_changes() -> [(&'static str, VolumeChange); 43] {
     use VolumeChange::*;
     let facts = BackupDetails {
         files: 3,
@@ -580,6 +580,7 @@ fn volume_changes() -> [(&'static str, VolumeChange); 42] {
         },
         Pruned { repository: 3, round: 1 },
         Waited(1_800_000),
+        BackupsDue([(3, 600_000)].into()),
         BackupOverdue { name: "data".into(), since_ms: 1_000 },
         MoveCopies { repository: 3, node: NodeId(1) },
         CopiesMoved { to: 4, problem: Some("the disk is full".into()) },
@@ -653,6 +654,7 @@ fn volume_changes() -> [(&'static str, VolumeChange); 42] {
             Standby { .. } => "VolumeChange::Standby",
             Pruned { .. } => "VolumeChange::Pruned",
             Waited(_) => "VolumeChange::Waited",
+            BackupsDue(_) => "VolumeChange::BackupsDue",
             BackUpInTurn { .. } => "VolumeChange::BackUpInTurn",
             BackupOverdue { .. } => "VolumeChange::BackupOverdue",
             MoveCopies { .. } => "VolumeChange::MoveCopies",

@@ -538,6 +538,7 @@ impl Walker {
                             .pick(self.state.repositories().map(|(number, _)| number).collect(), 99)
                     }
                     VolumeChange::Waited(_)
+                    | VolumeChange::BackupsDue(_)
                     | VolumeChange::BackupOverdue { .. }
                     | VolumeChange::BackUpInTurn { .. } => {}
                     VolumeChange::Unpacked { number, .. } => {

@@ -229,7 +229,12 @@ impl Cluster {
         }
         commands
             .into_iter()
-            .filter(|command| !matches!(command, Command::Volume(VolumeChange::Waited(_))))
+            .filter(|command| {
+                !matches!(
+                    command,
+                    Command::Volume(VolumeChange::Waited(_) | VolumeChange::BackupsDue(_))
+                )
+            })
             .collect()
     }
 

@@ -19,7 +19,7 @@ use crate::{
 use disco_core::logic::{plan::PlannedCall, state::CommandOutcome};
 use disco_model::{
     base::{ids::NodeId, limits::COPY_RATE},
-    cluster::condition::DiskCleanupStep,
+    cluster::{condition::DiskCleanupStep, node::NodeState},
     command::Command,
     projects::{change::ProjectChange, project::ProjectName, script::Declaration},
     query::{Principal, WriteOp},
@@ -80,13 +80,89 @@ fn a_single_server_backs_up_to_its_own_disk_every_night_but_the_users_computer_d
     assert_eq!(hours_of_backups(&mut computer, 2), [0; 0]);
 }
 
+/// Runs for up to `hours_max`, while each backup fails. Returns after how many hours the status has
+/// a problem.
+fn hours_until_problem(cluster: &mut Cluster, hours_max: u64) -> Option<u64> {
+    (1..=hours_max).find(|_| {
+        for _ in 0..6 {
+            cluster.advance(DAY_MS / 24 / 6);
+            cluster.plan();
+            let due = cluster.state.repositories().find(|(_, it)| it.is_due);
+            if let Some(number) = due.map(|(number, _)| number) {
+                fail(cluster, number, false);
+            }
+        }
+        !cluster.problems().is_empty()
+    })
+}
+
+#[test]
+fn a_backup_of_a_single_server_that_has_been_due_for_three_days_is_a_problem_until_one_is_made() {
+    let mut cluster = Cluster::new(1);
+    cluster.advance(DAY_MS);
+    cluster.run("db", with("a", &["data"]));
+    // The first backup is due between 03:00 and 04:00.
+    assert!(matches!(hours_until_problem(&mut cluster, 100), Some(75..=77)));
+    let way_out = "no luck; if the volume needs no backups, give it `backup: false`";
+    assert_eq!(cluster.problems(), [format!("volume data has no backup: {way_out}")]);
+    assert!(!cluster.notes().concat().contains("no luck"), "{:?}", cluster.notes());
+
+    copy_of(&mut cluster, 5);
+    assert_eq!(cluster.problems(), [""; 0]);
+    assert!(matches!(hours_until_problem(&mut cluster, 100), Some(94..=97)));
+    let problem = cluster.problems().concat();
+    assert!(
+        problem.starts_with("the newest backup of volume data is") && problem.ends_with(way_out)
+    );
+
+    let never = VolumeBackupOptions { every_ms: None, ..NIGHTLY.clone() };
+    let volumes = [("data".into(), never)].into();
+    cluster.state.script.backups = Some(BackupOptions { volumes, ..Default::default() }.into());
+    assert_eq!(hours_until_problem(&mut cluster, 100), None);
+    cluster.state.script.backups = None;
+    assert!(matches!(hours_until_problem(&mut cluster, 100), Some(72..=73)), "it begins anew");
+}
+
+#[test]
+fn the_three_days_leave_out_the_time_off_and_before_the_upgrade_but_survive_reboots() {
+    let mut cluster = single_server();
+    cluster.state.feature_level = Some(14);
+    assert_eq!(hours_until_problem(&mut cluster, 200), None);
+    cluster.apply(Command::FeatureLevelRaise(15));
+    for _ in 0..7 {
+        assert_eq!(hours_until_problem(&mut cluster, 10), None);
+        cluster.mark_lost(1);
+        cluster.change_leader(30 * DAY_MS);
+        cluster.plan();
+        cluster.apply(Command::NodeState {
+            node: NodeId(1),
+            state: NodeState::Ready,
+            reason: String::new(),
+        });
+    }
+    assert!(matches!(hours_until_problem(&mut cluster, 10), Some(2..=4)));
+}
+
+#[test]
+fn no_backup_is_overdue_after_a_month_off_or_on_the_users_computer() {
+    let mut server = single_server();
+    night(&mut server, 5);
+    server.change_leader(30 * DAY_MS);
+    server.apply(Command::KvDelete("any".into()));
+    assert_eq!(hours_until_problem(&mut server, 70), None);
+
+    let mut computer = single_server();
+    computer.state.nodes.values_mut().for_each(|node| node.instance = Some("local-1".into()));
+    assert_eq!(hours_until_problem(&mut computer, 200), None);
+}
+
 #[test]
 fn a_full_own_disk_is_a_note_and_costs_the_oldest_scheduled_backups() {
     let mut cluster = single_server();
     let manual = copy_of(&mut cluster, 5);
     (0..3).for_each(|_| night(&mut cluster, 5));
     let newest = listed(&cluster, "data")[3];
-    for _ in 0..4 {
+    for _ in 0..3 {
         cluster.advance(DAY_MS);
         cluster.plan();
         fail(&mut cluster, 2, true);

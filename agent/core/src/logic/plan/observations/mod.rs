@@ -173,6 +173,8 @@ pub struct LeaderObservations {
     /// When this leader last proposed to record its running time, by which the trash expires
     /// (`VolumeChange::Waited`), or else when it began to lead.
     pub(super) waited_until: u64,
+    /// The same for `VolumeChange::BackupsDue`.
+    pub(super) due_backups_counted_until: u64,
 }
 
 impl LeaderObservations {
@@ -181,6 +183,7 @@ impl LeaderObservations {
             since,
             machines_changed_at: since,
             waited_until: since,
+            due_backups_counted_until: since,
             ..LeaderObservations::default()
         }
     }
@@ -559,7 +562,7 @@ impl LeaderObservations {
         self.disk_cleanup.watch(state, measurement_count, is_still_deleting);
     }
 
-    /// Notes that this leader has proposed `command` to the Raft log. Two commands need such a
+    /// Notes that this leader has proposed `command` to the Raft log. Some commands need such a
     /// note, so that the leader does not propose the same thing again.
     pub fn proposed(&mut self, command: &Command, now: u64) {
         match command {
@@ -580,6 +583,7 @@ impl LeaderObservations {
             // leader measures that time itself, and logs `Waited` for every 30 minutes that pass.
             // The next 30 minutes begin now.
             Command::Volume(VolumeChange::Waited(_)) => self.waited_until = now,
+            Command::Volume(VolumeChange::BackupsDue(_)) => self.due_backups_counted_until = now,
             _ => {}
         }
     }

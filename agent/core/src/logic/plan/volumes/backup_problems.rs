@@ -7,7 +7,7 @@
 
 use super::{
     backup_schedule::{uses_own_disk, volumes_to_back_up},
-    on_loss, prune, standbys,
+    due_backups, on_loss, prune, standbys,
 };
 use crate::logic::{
     plan::PlanInput,
@@ -18,7 +18,10 @@ use disco_model::{
     problem::Problem,
     projects::secret::SecretName,
     services::service::service_of_one_off,
-    volumes::{copies::Repository, volume::VolumeRecord},
+    volumes::{
+        copies::{Repository, RepositoryLocation},
+        volume::VolumeRecord,
+    },
 };
 use std::collections::BTreeSet;
 
@@ -29,6 +32,7 @@ const NOTES_MAX: usize = 8;
 const DAMAGE_NOTED_MS: u64 = 7 * 24 * HOUR_MS;
 /// A pause of this length is noticed by the users of a service.
 const LONG_PAUSE_MS: u64 = 2_000;
+const TOO_MANY_REPOSITORIES: &str = "the cluster has reached its limit of backup repositories; `disco volume forget` deletes old ones";
 
 /// Checks whether a volume that should be backed up every `every_ms` is overdue. Returns `None` if
 /// it is not, `Some(None)` if it is overdue and has no backup at all, and otherwise the age of its
@@ -144,6 +148,7 @@ fn has_backup_destination(input: &PlanInput, name: &str) -> bool {
 /// lost most of the data, and for each backup bucket whose access key is missing.
 pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     add_overdue_backups(input, problems);
+    add_overdue_backups_on_own_disk(input, problems);
     problems.extend(shrunken_volumes(input.state, false));
     add_missing_bucket_keys(input.state, problems);
 }
@@ -174,10 +179,7 @@ fn add_overdue_backups(input: &PlanInput, problems: &mut Vec<Problem>) {
             Some(location) if state.has_or_can_create_repository(volume, &location) => {
                 last_failure(input, volume)
             }
-            Some(_) => Some(
-                "the cluster has reached its limit of backup repositories; `disco volume forget` \
-                 deletes old ones",
-            ),
+            Some(_) => Some(TOO_MANY_REPOSITORIES),
             // Two kinds of nodes run tasks but get no backups. A volunteer is a machine lent by an
             // outsider, who must not see the data. A node with a `disk` share gives the cluster
             // only a part of its disk, which backups could fill.
@@ -191,6 +193,36 @@ fn add_overdue_backups(input: &PlanInput, problems: &mut Vec<Problem>) {
             volume: name.into(),
             age_ms,
             why: reason.map(str::to_owned),
+        });
+    }
+}
+
+/// Adds a problem for each volume of a single server whose backup on that server's own disk has
+/// been due for days. Nobody has asked for these backups, so the problem says how to end them.
+fn add_overdue_backups_on_own_disk(input: &PlanInput, problems: &mut Vec<Problem>) {
+    let state = input.state;
+    for (name, volume, every_ms) in volumes_to_back_up(input) {
+        if !due_backups::is_overdue(input, name, volume, every_ms) {
+            continue;
+        }
+        let cause = match state.last_attempted_repository(volume) {
+            _ if let Some(failure) = last_failure(input, volume) => failure,
+            Some(last) if last.is_due && last.failures > 0 => {
+                "the last attempt has failed, and the next one has not finished"
+            }
+            Some(last) if last.is_due => "the next backup has not finished",
+            _ if !state
+                .has_or_can_create_repository(volume, &RepositoryLocation::Node(volume.node)) =>
+            {
+                TOO_MANY_REPOSITORIES
+            }
+            _ => "the next backup has not begun",
+        };
+        let newest = state.current_backup(volume.number);
+        problems.push(Problem::CopyOverdue {
+            volume: name.into(),
+            age_ms: newest.map(|(_, backup)| input.cluster_time_ms().saturating_sub(backup.at_ms)),
+            why: Some(format!("{cause}; if the volume needs no backups, give it `backup: false`")),
         });
     }
 }
@@ -275,9 +307,13 @@ fn notes_about_single_volumes(input: &PlanInput) -> Vec<String> {
         has_backup_destination(input, name) || uses_own_disk(input, name, volume)
     }));
 
-    // Skip overdue backups, which `add_overdue_backups` already reports as problems.
+    // Skip overdue backups, which are already reported as problems.
     let not_overdue = scheduled.iter().filter(|(name, volume, every_ms)| {
-        !has_backup_destination(input, name) || overdue(input, name, volume, *every_ms).is_none()
+        if has_backup_destination(input, name) {
+            overdue(input, name, volume, *every_ms).is_none()
+        } else {
+            !due_backups::is_overdue(input, name, volume, *every_ms)
+        }
     });
     let failed = not_overdue.filter_map(|(name, volume, _)| {
         Some(format!("volume {name} was not backed up: {}", last_failure(input, volume)?))

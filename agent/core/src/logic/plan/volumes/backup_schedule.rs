@@ -176,13 +176,10 @@ fn allowed_by_pause(input: &PlanInput, volume: &VolumeRecord, every_ms: u64) -> 
 fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -> bool {
     let state = input.state;
 
-    // A new volume has no folder until a task mounts it.
-    if volume.is_new.is_some() && volume.is_filled.is_none() {
+    if lacks_folder(volume) {
         return false;
     }
-
-    // Each volume's period has its own offset, so that the backups do not all start at once.
-    let offset_ms = fingerprint(name.as_bytes()) % (every_ms / 4).clamp(1, HOUR_MS);
+    let offset_ms = offset_ms(name, every_ms);
     let time_zone = state.zone_of(volume.node);
     let period_start =
         period_begin(input.cluster_time_ms().saturating_sub(offset_ms), every_ms, &time_zone);
@@ -208,6 +205,34 @@ fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -
     let device = state.nodes.get(&volume.node).filter(|node| node.is_device());
     let failures_count_from = period_start.max(device.map_or(0, |device| device.since_ms));
     !is_covered && !is_waiting_after_failure(input, &repositories, failures_count_from)
+}
+
+/// Returns when the schedule asks for the backup that follows the volume's newest one, or for its
+/// first one. Returns `None` if there is nothing to back up yet.
+pub(super) fn due_since_ms(
+    input: &PlanInput,
+    name: &str,
+    volume: &VolumeRecord,
+    every_ms: u64,
+) -> Option<u64> {
+    if lacks_folder(volume) {
+        return None;
+    }
+    let newest = input.state.current_backup(volume.number);
+    let last_ms = newest.map_or(volume.created_ms, |(_, backup)| backup.at_ms);
+    let last_period_ms = period_begin(last_ms, every_ms, &input.state.zone_of(volume.node));
+    Some(last_period_ms.saturating_add(every_ms).saturating_add(offset_ms(name, every_ms)))
+}
+
+/// Whether the volume is new, and no task has mounted it yet, so that it has no folder.
+fn lacks_folder(volume: &VolumeRecord) -> bool {
+    volume.is_new.is_some() && volume.is_filled.is_none()
+}
+
+/// Returns how long after the beginning of each period the volume `name` is backed up. Each volume
+/// has its own offset, so that the backups do not all start at once.
+fn offset_ms(name: &str, every_ms: u64) -> u64 {
+    fingerprint(name.as_bytes()) % (every_ms / 4).clamp(1, HOUR_MS)
 }
 
 /// Returns whether a newly created volume already has data that is worth a backup, as when it was

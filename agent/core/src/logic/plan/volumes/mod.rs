@@ -6,6 +6,7 @@ pub(super) mod copies;
 pub(super) mod disk_calls;
 pub(super) mod disk_space;
 pub(super) mod disks;
+pub(super) mod due_backups;
 mod folder_sizes;
 pub(super) mod host_paths;
 pub(super) mod mirror_answers;

@@ -136,6 +136,7 @@ impl State {
             }
             VolumeChange::Pruned { repository, round } => self.pruned(repository, round),
             VolumeChange::Waited(ms) => self.add_time_waited_for_deletion(ms),
+            VolumeChange::BackupsDue(counts) => self.record_due_backups(&counts),
             VolumeChange::MoveCopies { repository, node } => self.move_backups(repository, node),
             VolumeChange::CopiesMoved { to, problem } => self.backups_moved(to, problem.as_deref()),
             VolumeChange::Mirror { parts, change } => self.change_mirrors(&parts, change),

@@ -13,6 +13,7 @@ use disco_model::{
     base::limits::EVENT_TEXT_BYTES_MAX,
     volumes::copies::{BackupRecord, Repository},
 };
+use std::collections::BTreeMap;
 
 /// Frozen: replaying the log can call these methods.
 impl State {
@@ -79,6 +80,18 @@ impl State {
     ) -> CommandOutcome {
         if let Some(repository) = self.repository_mut(number).filter(|it| it.newest.is_none()) {
             repository.is_large = Some(true);
+        }
+        CommandOutcome::Done
+    }
+
+    /// Stores for how long the scheduled backups of some volumes have been due. `counts_ms` is
+    /// indexed by the volumes' numbers.
+    pub(in crate::logic::state::volumes) fn record_due_backups(
+        &mut self,
+        counts_ms: &BTreeMap<u64, u64>,
+    ) -> CommandOutcome {
+        for volume in self.volumes.iter_mut().flat_map(|volumes| volumes.by_name.values_mut()) {
+            volume.backup_due_ms = counts_ms.get(&volume.number).copied();
         }
         CommandOutcome::Done
     }
