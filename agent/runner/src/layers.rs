@@ -195,6 +195,16 @@ pub fn keep_only(folder: &Path, keep: &BTreeSet<Digest>) -> io::Result<()> {
     Ok(())
 }
 
+/// Deletes one layer, and its copy for containers that keep their user's id.
+///
+/// # Errors
+/// The layer cannot be deleted.
+pub(crate) fn delete_one(folder: &Path, digest: &Digest) -> io::Result<()> {
+    let layer = path(folder, digest);
+    remove(&layer)?;
+    remove(&layer.with_extension(KEEP_ID))
+}
+
 fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),

@@ -346,6 +346,10 @@ pub enum Request {
         #[n(1)]
         order: CacheCleanup,
     },
+    /// Delete these unpacked layers, unless a running task has them (feature level 15). An empty
+    /// list of digests follows.
+    #[n(26)]
+    DeleteLayers(#[n(0)] Vec<Digest>),
     /// Read or write files for `disco cp`. `FilesOutput` messages follow.
     #[n(40)]
     Files {

@@ -19,7 +19,7 @@ use async_channel::{Receiver, Sender};
 use disco_model::{
     base::{cow_arc::CowArc, digest::Digest, ids::ClusterId},
     services::{
-        container::is_cdi_device,
+        container::{MountSource, is_cdi_device},
         runner::{ExecOptions, NodeInfo, RenewResult, Reply, Request},
         task::TaskCall,
     },
@@ -171,6 +171,7 @@ async fn serve(connection: u64, stream: Async<UnixStream>, request: Request, sha
             serve_missing_layers(&stream, layers, wanted, keep, syncs == Some(true), &messages)
                 .await
         }
+        Request::DeleteLayers(unused) => delete_layers(&stream, layers, unused, &messages).await,
         Request::Link(request) => {
             Box::pin(network::links::serve(&stream, request, daemon, &switch, &messages)).await
         }
@@ -292,6 +293,25 @@ async fn serve_missing_layers(
         layers::missing(&layers_folder, &needed)
     });
     disco_os::frame::send(&mut &*stream, &missing.await).await
+}
+
+/// Deletes those of the `unused` layers that no running task has, and sends an empty list.
+async fn delete_layers(
+    stream: &Async<UnixStream>,
+    layers_folder: Arc<Path>,
+    mut unused: Vec<Digest>,
+    messages: &Sender<Message>,
+) -> io::Result<()> {
+    let in_use = with_layers_in_use(Vec::new(), messages).await;
+    unused.retain(|layer| !in_use.contains(layer));
+    let delete = move |unused: Vec<Digest>| {
+        if let Err(error) = unused.iter().try_for_each(|it| layers::delete_one(&layers_folder, it))
+        {
+            log::warn!("cannot delete unused layers: {error}");
+        }
+        Vec::<Digest>::new()
+    };
+    send_result_of(stream, unused, delete).await
 }
 
 /// Sends the SHA-256 of the runner's binary, which identifies its version.
@@ -430,7 +450,13 @@ async fn serve_files(
 async fn with_layers_in_use(keep: Vec<Digest>, messages: &Sender<Message>) -> BTreeSet<Digest> {
     let tasks = running_tasks(messages).await;
     let images = tasks.iter().filter_map(|task| task.image.as_ref());
-    keep.into_iter().chain(images.flat_map(|image| image.layers.iter().copied())).collect()
+    let containers = tasks.iter().flat_map(|task| &task.order.spec.container);
+    let uploads = containers.flat_map(|it| &it.mounts).filter_map(|mount| match &mount.source {
+        MountSource::Local(files) => Some(files.packed?.layer),
+        _ => None,
+    });
+    let in_use = images.flat_map(|image| image.layers.iter().copied()).chain(uploads);
+    keep.into_iter().chain(in_use).collect()
 }
 
 /// Serves the daemon's main connection until it closes: announces the daemon to the supervisor,

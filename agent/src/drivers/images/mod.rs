@@ -517,10 +517,12 @@ impl Images {
         let store = self.store.clone();
         // Also retain the images that users have uploaded, and those that a caller has pinned.
         let retained = [used.clone(), earlier, self.pushed.digests(), self.pinned()].concat();
-        // When disk space is short, only the images in use stay unpacked. The other retained images
-        // can be unpacked again from their blobs.
-        let stays_unpacked =
-            move |digest: &Digest| kind == CleanUp::Routine || used.contains(digest);
+        // An upload stays unpacked only while it is in use, and so does every image when disk space
+        // is short. The other retained images can be unpacked again from their blobs.
+        let uploads = self.pushed.uploads();
+        let stays_unpacked = move |digest: &Digest| {
+            used.contains(digest) || (kind == CleanUp::Routine && !uploads.contains(digest))
+        };
         let needed_layers =
             helpers::unblock(move || store.keep_only(&retained, protected_since, stays_unpacked))
                 .await?;

@@ -7,7 +7,8 @@
 //! have been verified to unpack to which diff ID.
 
 use super::{
-    archive::unpacked_digest, blobs::BlobStore, manifest::Blob, proofs::Proof, record::ImageRecord,
+    Images, archive::unpacked_digest, ask, blobs::BlobStore, manifest::Blob, proofs::Proof,
+    record::ImageRecord,
 };
 use async_channel::Receiver;
 use disco_model::{
@@ -17,6 +18,7 @@ use disco_model::{
 use disco_os::{frame::blocking, helpers, socket_path::SocketPath};
 use proto::with_timeout;
 use std::{
+    collections::BTreeSet,
     fs::File,
     io::{self, Read},
     os::unix::net::UnixStream,
@@ -134,6 +136,33 @@ pub(super) fn provide(
         }
         Err(error) => LayerAnswer::Refused(error.to_string()),
     }))
+}
+
+impl Images {
+    /// Has the runner at the socket `runner` delete the unpacked layers of `images`, except those
+    /// that the `used` images have too. The images stay in the store, and can be unpacked again.
+    ///
+    /// # Errors
+    /// The runner does not answer, or is too old for the request.
+    #[allow(clippy::disallowed_methods, reason = "calls the store on a helper thread")]
+    pub(crate) async fn delete_unpacked(
+        &self,
+        images: Vec<Digest>,
+        mut used: Vec<Digest>,
+        runner: &Path,
+    ) -> io::Result<()> {
+        used.extend(self.in_transfer());
+        let store = self.store.clone();
+        let unused = move || &unpacked_layers(&store, &images) - &unpacked_layers(&store, &used);
+        let unused = helpers::unblock(unused).await;
+        ask(runner, Request::DeleteLayers(unused.into_iter().collect())).await.map(drop)
+    }
+}
+
+/// Returns the digests under which the runner has the layers of `images`.
+#[allow(clippy::disallowed_methods, reason = "runs on helper threads")]
+pub(super) fn unpacked_layers(store: &BlobStore, images: &[Digest]) -> BTreeSet<Digest> {
+    images.iter().filter_map(|image| store.record(image)).flat_map(|it| it.config.layers).collect()
 }
 
 fn has_layer(runner: &Path, digest: Digest) -> io::Result<bool> {

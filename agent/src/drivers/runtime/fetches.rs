@@ -1,10 +1,15 @@
 //! Fetches the images of tasks, and hands their layers to the runner, the process that unpacks them
 //! and runs the tasks. Removes images that no task needs any more.
 
-use super::{EventCallback, RunnerLocation, connect::connect};
+use super::{
+    EventCallback, RunnerLocation,
+    connect::connect,
+    upload_usage::{UploadRole, UploadUsage},
+};
 use crate::drivers::images::{
     CleanUp, ImageStoreError, Images, RegistryLogin, cannot, sync_layers,
 };
+use async_channel::{Receiver, Sender};
 use async_io::Timer;
 use disco_model::{
     base::digest::Digest,
@@ -33,6 +38,9 @@ use std::{
 /// The minimum time for which an image is kept after its last use by a task, so that a rollback
 /// need not fetch it again.
 const KEPT_FOR: Duration = Duration::from_secs(3_600);
+/// An earlier upload stays unpacked for this long, so that deleting its files does not compete with
+/// the end of the deploy.
+const EARLIER_UPLOAD_KEPT_FOR: Duration = Duration::from_secs(2);
 /// Progress is reported only in steps of this many percent, because each report becomes an entry of
 /// the replicated log.
 const STEP: u8 = 20;
@@ -54,6 +62,10 @@ pub(crate) struct Fetches {
     spawner: Spawner,
     report: EventCallback,
     image_usage: Mutex<Used>,
+    /// Signals that tasks use other uploads than before.
+    upload_news: (Sender<()>, Receiver<()>),
+    /// Held during a cleanup, from its look at `image_usage` until its files are deleted.
+    cleaning: smol::lock::Mutex<()>,
     task_fetches: Mutex<Begun>,
     /// Held during each prefetch. Prefetches thus use only one of the node's download slots, and
     /// leave the others to tasks.
@@ -89,6 +101,8 @@ impl Fetches {
             spawner,
             report,
             image_usage: Default::default(),
+            upload_news: async_channel::bounded(1),
+            cleaning: Default::default(),
             task_fetches: Default::default(),
             prefetching: Default::default(),
             queued: Default::default(),
@@ -126,7 +140,8 @@ impl Fetches {
         files: Vec<Image>,
     ) {
         // Record that the task needs these images, so that cleanup keeps them.
-        self.uses(number, files.iter().chain([&image]).filter_map(|image| image.digest));
+        let role = if version.is_some() { UploadRole::NextVersion } else { UploadRole::Fetched };
+        self.uses(number, &image, role, &files);
 
         let fetches = self.clone();
         let fetch = async move {
@@ -249,6 +264,11 @@ impl Fetches {
         }
         let digest = image.digest.ok_or("the digest of its image is unknown")?;
 
+        // A running cleanup may be about to delete the image, which must not count as present.
+        if self.may_be_deleted_now(digest) {
+            drop(self.cleaning.lock().await);
+        }
+
         // The open connection keeps the runner from exiting.
         let runner = connect(&self.runner_location, self.node.node).await;
         let _runner = runner.map_err(cannot("reach the process that runs tasks"))?;
@@ -281,17 +301,33 @@ impl Fetches {
     /// Protects a task's images from cleanup until `forget` is called, including its service's
     /// previous image, which a rollback needs.
     pub(super) fn protect_images_of(&self, order: &TaskOrder) {
-        self.uses(
-            order.number,
-            order.spec.container.iter().flat_map(|container| container.digests()),
-        );
+        let Some(container) = &order.spec.container else { return };
+        let uploads = Vec::from_iter(container.file_images());
+        self.uses(order.number, &container.image, UploadRole::Started, &uploads);
         self.image_usage().earlier.extend(order.earlier_image.map(|digest| (order.number, digest)));
     }
 
-    /// Records that a task needs these images.
-    fn uses(&self, number: TaskNumber, images: impl Iterator<Item = Digest>) {
+    /// Records that a task needs this image and these uploads.
+    fn uses(&self, number: TaskNumber, image: &Image, role: UploadRole, uploads: &[Image]) {
         let mut used = self.image_usage();
-        images.for_each(|digest| used.add(number, digest));
+        if let Some(digest) = image.digest {
+            used.add(number, digest);
+        }
+        used.uploads.set(number, role, uploads);
+        used.recent.extend(uploads.iter().filter_map(|upload| upload.digest));
+        if !uploads.is_empty() {
+            self.look_for_earlier_uploads();
+        }
+    }
+
+    fn look_for_earlier_uploads(&self) {
+        // If the channel is full, a look is already pending.
+        let _ = self.upload_news.0.try_send(());
+    }
+
+    /// Whether a cleanup, if one is running, may delete the image or its unpacked layers.
+    fn may_be_deleted_now(&self, image: Digest) -> bool {
+        self.image_usage().leaving_uploads.as_ref().is_none_or(|leaving| leaving.contains(&image))
     }
 
     /// Forgets which images a task needs. Also cancels its fetches, because a node fetches only a
@@ -301,6 +337,10 @@ impl Fetches {
         let mut used = self.image_usage();
         used.by_task.retain(|(task, _)| *task != number);
         used.earlier.remove(&number);
+        used.uploads.forget(number);
+        if used.uploads.in_use().next().is_some() {
+            self.look_for_earlier_uploads();
+        }
     }
 
     /// Starts to remove unused images at regular intervals. Call this only when all tasks on this
@@ -311,11 +351,40 @@ impl Fetches {
         let clean_up = async move {
             loop {
                 Timer::after(KEPT_FOR).await;
-                let used = fetches.image_usage().take_recent();
-                fetches.clean_up(used, CleanUp::Routine).await;
+                fetches.clean_up(CleanUp::Routine).await;
             }
         };
         self.spawner.0.spawn(clean_up).detach();
+
+        let fetches = self.clone();
+        let watch_uploads = async move {
+            while fetches.upload_news.1.recv().await.is_ok() {
+                Timer::after(EARLIER_UPLOAD_KEPT_FOR).await;
+                Box::pin(fetches.delete_earlier_uploads()).await;
+            }
+        };
+        self.spawner.0.spawn(watch_uploads).detach();
+    }
+
+    /// Deletes the unpacked files of the uploads that newer ones have replaced. A rollback unpacks
+    /// them again.
+    async fn delete_earlier_uploads(&self) {
+        let _cleaning = self.cleaning.lock().await;
+        let (earlier, needed) = {
+            let mut used = self.image_usage();
+            let earlier = used.uploads.take_earlier();
+            if earlier.is_empty() {
+                return;
+            }
+            used.leaving_uploads = Some(earlier.clone());
+            (earlier, used.needed_now().collect())
+        };
+        let socket = self.runner_location.socket();
+        // After a failure, the next routine cleanup deletes the files.
+        if let Err(error) = self.images.delete_unpacked(earlier, needed, &socket).await {
+            log::debug!("cannot delete the unpacked files of earlier uploads: {error}");
+        }
+        self.image_usage().leaving_uploads = None;
     }
 
     /// Frees disk space by deleting the images that no task needs now, even recently used ones.
@@ -323,8 +392,7 @@ impl Fetches {
     /// known.
     pub(crate) async fn make_room(&self) {
         if self.knows_tasks.load(Ordering::Relaxed) {
-            let used = self.image_usage().by_task.iter().map(|(_, digest)| *digest).collect();
-            self.clean_up(used, CleanUp::ForRoom).await;
+            self.clean_up(CleanUp::ForRoom).await;
         }
     }
 
@@ -334,10 +402,10 @@ impl Fetches {
         self.is_cleanup_disabled.store(true, Ordering::Relaxed);
     }
 
-    /// Deletes the images and unpacked layers that are no longer needed. Keeps `needed_images`, and
+    /// Deletes the images and unpacked layers that are no longer needed. Keeps those of the tasks, and
     /// also the previous image of each task's service, for a rollback. `kind` says whether this is
     /// the routine cleanup or the disk needs space.
-    async fn clean_up(&self, needed_images: Vec<Digest>, kind: CleanUp) {
+    async fn clean_up(&self, kind: CleanUp) {
         // Cleanup is off on a node that has lost its Raft store. Such a node does not know which
         // images users have uploaded, and may have their only copies.
         if self.is_cleanup_disabled.load(Ordering::Relaxed) {
@@ -351,6 +419,11 @@ impl Fetches {
             None
         };
         let socket = self.runner_location.socket();
+        let _cleaning = self.cleaning.lock().await;
+        let needed_images = match kind {
+            CleanUp::Routine => self.image_usage().take_recent(),
+            CleanUp::ForRoom => self.image_usage().needed_now().collect(),
+        };
         let rollback_images = self.image_usage().earlier.values().copied().collect();
         if let Err(error) = self
             .images
@@ -403,9 +476,12 @@ enum Purpose {
 /// The images that tasks need.
 #[derive(Default)]
 struct Used {
-    /// A task can need several images: its own, images with files from the folder of cluster.js,
-    /// and the image of the version that will replace it.
+    /// A task can need two images: its own, and that of the version that will replace it.
     by_task: BTreeSet<(TaskNumber, Digest)>,
+    /// The images with files from the folder of cluster.js.
+    uploads: UploadUsage,
+    /// Set while the running cleanup deletes nothing but the unpacked files of these uploads.
+    leaving_uploads: Option<Vec<Digest>>,
     /// For each task, the image of its service's previous version, which is kept for a rollback.
     earlier: BTreeMap<TaskNumber, Digest>,
     /// All images that tasks have needed since the last clean-up.
@@ -418,10 +494,16 @@ impl Used {
         self.recent.insert(digest);
     }
 
+    fn needed_now(&self) -> impl Iterator<Item = Digest> {
+        self.by_task.iter().map(|(_, digest)| *digest).chain(self.uploads.in_use())
+    }
+
     /// Returns the images that tasks have needed since the last call.
     fn take_recent(&mut self) -> Vec<Digest> {
-        let now = self.by_task.iter().map(|(_, digest)| *digest).collect();
-        std::mem::replace(&mut self.recent, now).into_iter().collect()
+        let now = self.needed_now().collect();
+        let recent = Vec::from_iter(std::mem::replace(&mut self.recent, now));
+        self.uploads.keep_only(&recent);
+        recent
     }
 }
 

@@ -7,6 +7,7 @@ pub mod exec;
 mod fetches;
 pub mod renew;
 pub(crate) mod residents;
+mod upload_usage;
 
 pub(crate) use fetches::Fetches;
 

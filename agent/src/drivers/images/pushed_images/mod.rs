@@ -16,6 +16,7 @@ use disco_model::{
     base::digest::Digest,
     io::Input,
     services::{container::Image, image::owner},
+    volumes::local_files,
 };
 use std::{
     collections::BTreeMap,
@@ -38,6 +39,8 @@ struct Copies {
     /// The images that this node must have, and for each whether all projects may use it. That is
     /// known before the image arrives; the store gets its `Proof::Shared` only afterwards.
     wanted: BTreeMap<Digest, bool>,
+    /// Those of `wanted` that hold uploaded files.
+    uploads: Vec<Digest>,
     /// The images that the latest run of `copy_missing` has not copied yet.
     lacking: Vec<Digest>,
     copying: Option<smol::Task<()>>,
@@ -126,13 +129,15 @@ impl Images {
         // project owns it.
         let entry = |image: &Image| Some((image.digest?, owner(&image.name).is_none()));
         let digests = images.iter().filter_map(entry).collect();
+        let uploads = images.iter().filter(|image| local_files::is_image_name(&image.name));
+        let uploads = uploads.filter_map(|image| image.digest).collect();
         let neighbours = if images.is_empty() { None } else { self.neighbours.as_ref() };
         // Start the copying in the background, unless there are no images.
         let copying = neighbours.map(|neighbours| {
             neighbours.peers.spawner().0.spawn(self.clone().copy_missing(images))
         });
         let mut copies = self.pushed.lock();
-        copies.wanted = digests;
+        (copies.wanted, copies.uploads) = (digests, uploads);
         // The assignment drops, and thereby cancels, the async task that the previous call started.
         copies.copying = copying;
         drop(copies);
@@ -302,6 +307,10 @@ impl Images {
 impl PushedImages {
     pub(super) fn digests(&self) -> Vec<Digest> {
         self.lock().wanted.keys().copied().collect()
+    }
+
+    pub(super) fn uploads(&self) -> Vec<Digest> {
+        self.lock().uploads.clone()
     }
 
     pub(super) fn is_shared(&self, image: &Digest) -> bool {
