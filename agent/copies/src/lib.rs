@@ -57,7 +57,7 @@ pub use copy::copy;
 pub use error::Error;
 pub use journal::VerificationJournal;
 pub use place::{FolderStorage, RepositoryStorage, is_name};
-pub use prune::{ExpiredSnapshots, THINNABLE_TAG, prune};
+pub use prune::{ExpiredSnapshots, THINNABLE_TAG, measure_pruning, prune};
 pub use restore::{
     SnapshotOwner, UnfinishedRestore,
     browse::{Selection, StoredFile, StoredKind, browse},

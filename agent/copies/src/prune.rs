@@ -79,15 +79,85 @@ pub fn prune<P: RepositoryStorage>(
     Ok(freed.max(0).unsigned_abs())
 }
 
-/// Deletes old snapshots, and returns the root folder listings (trees) of the remaining ones.
+/// Returns how many bytes [`prune`] would free by deleting the `expired` snapshots, and how many
+/// bytes of data the repository has. Changes nothing.
 ///
-/// Suppose that there are the snapshots 1 to 5, and `expired.up_to` names 3. Then 1, 2 and 3 are
-/// deleted. If a snapshot that must be kept is missing, nothing is deleted, because the storage's
-/// listing may be incomplete.
+/// # Errors
+/// An operation on `storage` failed, or something that a remaining snapshot needs is damaged.
+pub fn measure_pruning(
+    storage: &mut dyn RepositoryStorage,
+    secret: &RepositorySecret,
+    expired: ExpiredSnapshots<'_>,
+) -> Result<(u64, u64), Error> {
+    let total = all_packs(storage)?.iter().map(|(_, length)| length).sum();
+    if expired.up_to.is_none() {
+        return Ok((0, total));
+    }
+    // If no snapshot must stay, the repository goes as a whole, even if it is damaged.
+    if expired.kept.is_empty() {
+        return Ok((total, total));
+    }
+
+    let mut pass = PrunePass::begin(storage, secret, 0)?;
+    let (leaving, staying): (Vec<_>, Vec<_>) =
+        select_snapshots(&mut pass.repository, expired)?.into_iter().partition(|it| it.is_expired);
+    staying.iter().try_for_each(|snapshot| pass.mark(&snapshot.tree, 0))?;
+    let stays = Vec::from_iter(pass.used.iter().map(Option::is_some));
+    leaving.iter().try_for_each(|snapshot| pass.mark(&snapshot.tree, 0))?;
+
+    // For each pack: its bytes, those that stay, and those that only expired snapshots need.
+    let mut packs: BTreeMap<Id, [u64; 3]> = BTreeMap::new();
+    for (position, stays) in stays.into_iter().enumerate() {
+        let (pack, blob) = pass.repository.locate(position)?;
+        let [bytes, staying_bytes, leaving_bytes] = packs.entry(pack).or_default();
+        *bytes += u64::from(blob.length);
+        if stays {
+            *staying_bytes += u64::from(blob.length);
+        } else if pass.used[position].is_some() {
+            *leaving_bytes += u64::from(blob.length);
+        }
+    }
+    let rewritten = packs.values().filter(|[bytes, staying, _]| is_wasteful(*bytes, *staying));
+    Ok((rewritten.map(|[_, _, leaving]| leaving).sum(), total))
+}
+
+/// Whether a pack of `pack_bytes` is worth rewriting, if snapshots need `used_bytes` of it.
+fn is_wasteful(pack_bytes: u64, used_bytes: u64) -> bool {
+    pack_bytes.saturating_sub(used_bytes) >= pack_bytes / WASTE_DIVISOR
+}
+
+/// Deletes old snapshots, and returns the root folder listings (trees) of the remaining ones.
 fn delete_snapshots(
     repository: &mut Repository<'_>,
     expired: ExpiredSnapshots<'_>,
 ) -> Result<Vec<Id>, Error> {
+    let mut trees = Vec::new();
+    // Delete the oldest first, so that a repeated call still finds `expired.up_to` after a crash.
+    for SelectedSnapshot { id, tree, is_expired } in select_snapshots(repository, expired)? {
+        if is_expired {
+            delete(repository.storage, &format!("snapshots/{id}"))?;
+        } else {
+            trees.push(tree);
+        }
+    }
+    Ok(trees)
+}
+
+struct SelectedSnapshot {
+    id: Id,
+    tree: Id,
+    is_expired: bool,
+}
+
+/// Returns all snapshots, oldest first, and marks those that `expired` selects.
+///
+/// Suppose that there are the snapshots 1 to 5, and `expired.up_to` names 3. Then 1, 2 and 3 are
+/// selected. If a snapshot that must be kept is missing, this fails, because the storage's listing
+/// may be incomplete.
+fn select_snapshots(
+    repository: &mut Repository<'_>,
+    expired: ExpiredSnapshots<'_>,
+) -> Result<Vec<SelectedSnapshot>, Error> {
     // Translate the ids in `expired` to positions in the list of snapshots, which is oldest first.
     let snapshots = repository.snapshots()?;
     let ids: Vec<String> = snapshots.iter().map(|(id, _)| id.to_string()).collect();
@@ -105,8 +175,7 @@ fn delete_snapshots(
     let listed_for_deletion: Vec<usize> =
         expired.thinned.iter().filter_map(|prefix| find(prefix)).collect();
 
-    let mut trees = Vec::new();
-    // Delete the oldest first, so that a repeated call still finds `newest_expired` after a crash.
+    let mut selected = Vec::new();
     for (index, (id, SnapshotFile { tree, tags, .. })) in snapshots.iter().enumerate() {
         // `newest_expired` is too old. So is each older snapshot, unless it predates the data loss:
         // the user may need it to get the data back.
@@ -115,13 +184,10 @@ fn delete_snapshots(
         // that a wrong id cannot delete just any backup.
         let is_deleted_early =
             listed_for_deletion.contains(&index) && tags.iter().any(|tag| tag == THINNABLE_TAG);
-        if (is_too_old || is_deleted_early) && !protected.contains(&index) {
-            delete(repository.storage, &format!("snapshots/{id}"))?;
-        } else {
-            trees.push(*tree);
-        }
+        let is_expired = (is_too_old || is_deleted_early) && !protected.contains(&index);
+        selected.push(SelectedSnapshot { id: *id, tree: *tree, is_expired });
     }
-    Ok(trees)
+    Ok(selected)
 }
 
 /// Returns whether the snapshot at `index` has expired. All arguments are positions in the list of
@@ -170,18 +236,7 @@ fn pass(
     trees: &[Id],
     budget: u64,
 ) -> Result<PassResult, Error> {
-    let mut repository = Repository::open(storage, secret)?;
-    repository.load_index(OnDamage::Fail)?;
-    repository.check_packs()?;
-    // One entry for each blob in the index. `mark` sets those that a snapshot needs.
-    let used = vec![None; repository.index.len()];
-    let mut pass = PrunePass {
-        repository,
-        used,
-        index_files_per_pack: BTreeMap::new(),
-        budget,
-        result: PassResult::default(),
-    };
+    let mut pass = PrunePass::begin(storage, secret, budget)?;
 
     // Mark each snapshot from its root, which has depth 0.
     for root in trees {
@@ -199,7 +254,27 @@ fn pass(
     Ok(pass.result)
 }
 
-impl PrunePass<'_> {
+impl<'p> PrunePass<'p> {
+    /// Opens the repository, and checks that its packs exist. Nothing is marked as used yet.
+    fn begin(
+        storage: &'p mut dyn RepositoryStorage,
+        secret: &RepositorySecret,
+        budget: u64,
+    ) -> Result<PrunePass<'p>, Error> {
+        let mut repository = Repository::open(storage, secret)?;
+        repository.load_index(OnDamage::Fail)?;
+        repository.check_packs()?;
+        // One entry for each blob in the index. `mark` sets those that a snapshot needs.
+        let used = vec![None; repository.index.len()];
+        Ok(PrunePass {
+            repository,
+            used,
+            index_files_per_pack: BTreeMap::new(),
+            budget,
+            result: PassResult::default(),
+        })
+    }
+
     /// Marks the tree `id`, which lists one folder of a snapshot, as used, and also its subtrees
     /// and the chunks of all their files. Pruning keeps what is marked.
     fn mark(&mut self, id: &Id, depth: usize) -> Result<(), Error> {
@@ -316,8 +391,7 @@ impl PrunePass<'_> {
         used_bytes: u64,
         copy_budget: u64,
     ) -> bool {
-        let unused_bytes = pack_bytes.saturating_sub(used_bytes);
-        if unused_bytes < pack_bytes / WASTE_DIVISOR {
+        if !is_wasteful(pack_bytes, used_bytes) {
             return false;
         }
         if used_bytes > copy_budget {

@@ -9,6 +9,7 @@ use super::{
     cluster::{
         authority::{CertificateStatus, NextCaKeys, TrustedCas},
         condition::NodeCondition,
+        disk_space::{MeasurementId, RepositorySizes},
         notice::Notice,
         state_comparison::StateFacts,
     },
@@ -203,6 +204,11 @@ pub enum Input {
         node: NodeId,
         asked: Vec<String>,
         found: Option<BTreeMap<String, crate::volumes::host_paths::PathContent>>,
+    },
+    /// Answer to `Effect::MeasureBackups`, without the repositories that could not be read.
+    BackupsMeasured {
+        id: MeasurementId,
+        sizes: RepositorySizes,
     },
     /// Answer to `Effect::MeasureFolder`, without the nodes that cannot tell.
     FolderMeasured {
@@ -472,6 +478,12 @@ pub enum Effect {
     },
     /// Delete old backups from a repository; answered by `Pruned`.
     Prune(Box<PruneOrder>),
+    /// Find out how much these prunings would free, and delete nothing; answered by
+    /// `BackupsMeasured`.
+    MeasureBackups {
+        id: MeasurementId,
+        orders: Vec<PruneOrder>,
+    },
     /// Move a repository; answered by `Transferred`. Only one `Transfer` or `Prune` runs at a time,
     /// and the effects that stop a `Prune` stop a `Transfer` too.
     Transfer(Box<TransferOrder>),
@@ -573,6 +585,8 @@ pub enum Effect {
     AwaitRelease(TaskNumber),
     /// The pushed images that this node must have. The driver gets missing images from other nodes.
     Images(Vec<Image>),
+    /// See `NodeOrders::held_images`. Until the first such effect, the node deletes no image.
+    HoldImages(Vec<u64>),
     /// Fetch these images, with these logins. There is no answer: a task tries again by itself.
     Prefetch(Vec<(Image, Option<SecretValue>)>),
     /// Call this URL; answered by `HeartbeatSent`.

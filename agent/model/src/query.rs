@@ -160,6 +160,8 @@ pub enum Request {
     ProgramStock,
     /// The fingerprints of the cluster's projects. Only the daemon itself may ask.
     ProjectFingerprints,
+    /// The images that this node stores only for old versions. Only the daemon itself may ask.
+    SpareImages,
 }
 
 /// A change that a client asks for.
@@ -368,6 +370,7 @@ pub enum Answer {
     ProgramStock(device_release::StockList),
     /// `None`: no leader has sent the list.
     ProjectFingerprints(Option<Vec<u64>>),
+    SpareImages(Vec<crate::base::digest::Digest>),
     /// Queues are full; nothing was changed. Try again.
     Busy,
     /// There is no leader or no quorum now; `reason` names the missing members, as far as they are

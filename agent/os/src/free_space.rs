@@ -32,23 +32,26 @@ pub fn size(on: &Path) -> io::Result<(u64, u64)> {
     Ok((disk.f_blocks.saturating_mul(disk.f_frsize), disk.f_bavail.saturating_mul(disk.f_frsize)))
 }
 
-/// Returns how many more bytes fit on the disk that holds `on`, until `df` shows `percent` as used.
+/// Returns how many bytes are free on the disk that holds `on` when `df` shows `percent` as used.
 /// As in `df`, the blocks that the file system reserves count as neither used nor free.
-/// `ignored` of the used bytes count as free.
 ///
 /// # Errors
 /// As statvfs(3).
-pub fn left_until(on: &Path, percent: u8, ignored: u64) -> io::Result<u64> {
+pub fn free_at_percent(on: &Path, percent: u8) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(on)?;
     let [used, free] = [disk.f_blocks.saturating_sub(disk.f_bfree), disk.f_bavail]
         .map(|blocks| blocks.saturating_mul(disk.f_frsize));
-    Ok((used.saturating_add(free) / 100 * u64::from(percent))
-        .saturating_sub(used.saturating_sub(ignored)))
+    Ok(used.saturating_add(free) / 100 * u64::from(100 - percent))
+}
+
+/// Returns how many bytes [`left`] keeps free on a disk of this size.
+pub fn reserve(all: u64) -> u64 {
+    (all / DISK_PART_LEFT).clamp(DISK_BYTES_LEFT_MIN, DISK_BYTES_LEFT_MAX)
 }
 
 /// Returns the free bytes minus the share of the disk that must stay free.
 fn of(all: u64, free: u64) -> u64 {
-    free.saturating_sub((all / DISK_PART_LEFT).clamp(DISK_BYTES_LEFT_MIN, DISK_BYTES_LEFT_MAX))
+    free.saturating_sub(reserve(all))
 }
 
 #[cfg(test)]

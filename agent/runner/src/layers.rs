@@ -6,6 +6,7 @@
 
 use disco_model::{base::digest::Digest, services::runner::LayerAnswer};
 use disco_os::{
+    disk,
     folder::delete,
     frame, process, syscall,
     syscall::{ChildSetup, ProcessHandle, prepare_child},
@@ -193,6 +194,15 @@ pub fn keep_only(folder: &Path, keep: &BTreeSet<Digest>) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns the disk space of the layers that [`keep_only`] would delete.
+pub(crate) fn bytes_outside(folder: &Path, keep: &BTreeSet<Digest>) -> u64 {
+    let kept = BTreeSet::from_iter(keep.iter().map(|digest| path(folder, digest)));
+    let layers = list(folder).unwrap_or_default().into_iter().filter(|path| path.is_dir());
+    let unused =
+        layers.filter(|it| !kept.contains(&it.with_extension("")) && !is_being_unpacked(it));
+    unused.map(|layer| disk::bytes_in(&layer)).sum()
 }
 
 /// Deletes one layer, and its copy for containers that keep their user's id.

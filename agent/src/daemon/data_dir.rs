@@ -85,6 +85,8 @@ struct Assignment {
     /// it for the unencrypted `ingress`.
     #[cbor(n(7), with = "minicbor::bytes")]
     ingress: Option<Vec<u8>>,
+    #[n(21)]
+    held_images: Option<Vec<u64>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -237,7 +239,7 @@ impl DataDir {
             what: error.to_string(),
         };
         // `Assignment` is the file format of the orders. "Sealed" means encrypted.
-        let Assignment { index, tasks, sealed: secrets, links, ingress } =
+        let Assignment { index, tasks, sealed: secrets, links, ingress, held_images } =
             codec::decode(&bytes).map_err(damaged)?;
 
         // The ingress table and the secrets are stored encrypted.
@@ -259,6 +261,7 @@ impl DataDir {
             next_images: Vec::new(),
             links,
             ingress,
+            held_images,
             lease: None,
             tables: None,
             upcoming_images: None,
@@ -285,6 +288,7 @@ impl DataDir {
             secrets,
             links,
             ingress,
+            held_images,
             // Images to pull ahead of an update or a failover. Neither happens without a leader.
             next_images: _,
             upcoming_images: _,
@@ -305,7 +309,8 @@ impl DataDir {
         let encrypted_secrets = (!secrets.is_empty())
             .then(|| sealer.seal(ASSIGNMENT.as_bytes(), &codec::encode(&secrets)));
 
-        let file_content = Assignment { index, tasks, sealed: encrypted_secrets, links, ingress };
+        let file_content =
+            Assignment { index, tasks, sealed: encrypted_secrets, links, ingress, held_images };
         self.save(ASSIGNMENT, &codec::encode(&file_content))
     }
 

@@ -1,18 +1,22 @@
-//! Frees disk space on this node, and begins with what can be made again: unused images, and then
-//! build caches. Then it trims the largest logs. Only after that does it ask the leader to delete
-//! old versions and backups.
+//! Frees disk space on this node, in the order that `disk_order` gives: unused images, build caches
+//! and the largest logs. It reports what is then still missing, so that the leader can delete old
+//! versions and backups.
 //!
 //! The *runner* is the separate process that runs this node's containers and owns their files. The
 //! *replica* is the node's decision logic, which knows the cluster's state.
 
 use crate::drivers::{
-    images::Images,
+    disk_space::{SpaceNeed, SpaceRequests},
     inbox::ReplicaHandle,
-    runtime::{Fetches, exec::RunnerHandle},
+    runtime::{Caches, exec::RunnerHandle},
 };
+use disco_core::logic::disk_order::{Leftovers, NodeStep, Stock, node_step};
 use disco_model::{
-    base::limits::{DISK_AMPLE_BYTES, DISK_SHORT_PERCENT},
-    cluster::condition::DiskState,
+    base::limits::{DISK_AMPLE_BYTES, DISK_SHORT_PERCENT, TASK_LOG_BYTES_KEPT},
+    cluster::{
+        condition::DiskState,
+        disk_space::{Shortage, ShortageCause, ShortageReport},
+    },
     projects::builds::{CacheCleanup, CacheCleanupResult},
     query::{Answer, Principal, Request},
 };
@@ -22,25 +26,25 @@ use proto::with_timeout;
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 const ANSWERS_WITHIN: Duration = Duration::from_secs(4);
+/// The folder of the backups in the data dir.
+const BACKUPS: &str = "copies";
 
-/// What is left to do after a round of cleaning.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum NextStep {
-    Nothing,
-    /// A build cache was deleted, or is being deleted.
-    MeasureAgain,
-    /// The leader must delete a version or backups.
-    AskLeader {
-        /// A push, a pull or a backup is waiting for the space.
-        is_awaited: bool,
-    },
+/// The result of a round of cleaning.
+#[derive(Default)]
+pub(super) struct Cleaning {
+    /// How much the caches that were deleted for space have freed on the data dir's disk.
+    pub freed_bytes: u64,
+    /// Something was deleted or is being deleted, and more may follow.
+    pub is_unfinished: bool,
+    /// What the node asks the leader for.
+    pub report: Option<ShortageReport>,
 }
 
 pub(super) struct DiskCleaner {
     pub data_dir: PathBuf,
     pub runner: Arc<RunnerHandle>,
-    pub fetches: Arc<Fetches>,
-    pub images: Arc<Images>,
+    pub caches: Arc<Caches>,
+    pub requests: Arc<SpaceRequests>,
     pub logs: Arc<Logs>,
     pub replica: ReplicaHandle,
     /// The hashes of the cluster's projects at the last complete cleanup of the build cache.
@@ -48,55 +52,165 @@ pub(super) struct DiskCleaner {
 }
 
 impl DiskCleaner {
-    /// Deletes unused images if disk space is needed, and returns whether it was needed.
-    ///
-    /// Space is needed if an image push, an image pull or a backup is waiting for it, or if a
-    /// system disk is nearly full (`is_short`). A system disk holds the data dir or the tasks'
-    /// files.
-    pub(super) async fn clean_images(
-        &self,
-        data_dir_disks: &[DiskState],
-        task_disks: &[DiskState],
-    ) -> bool {
-        let is_needed = self.bytes_needed_by_transfers().is_some()
-            || data_dir_disks
-                .iter()
-                .chain(task_disks)
-                .any(|disk| disk.disk.is_system && is_short(disk));
-        if is_needed {
-            // Delete the images that no task needs now.
-            self.fetches.make_room().await;
-        }
-        is_needed
-    }
-
-    /// Cleans the build cache and the logs, and decides whether the leader must also delete backups,
-    /// or the projects' old versions (kept for rollbacks). Call this after `clean_images`, with
-    /// `data_dir_disk` measured anew. `task_disks` are the disks that tasks use.
-    pub(super) async fn clean_further(
+    /// Frees space where it is needed. `task_disks` are the disks that tasks use, and `round` counts
+    /// the calls.
+    pub(super) async fn clean(
         &mut self,
         data_dir_disk: &DiskState,
         task_disks: &[DiskState],
-    ) -> NextStep {
-        // List the disks that are nearly full (`is_short`). Include the tasks' disks, because the
-        // build cache need not be on the data dir's disk.
-        let others =
-            task_disks.iter().filter(|disk| disk.device != data_dir_disk.device && is_short(disk));
-        let mut low_devices: Vec<u64> = others.map(|disk| disk.device).collect();
-        // The data dir's disk also counts if the transfer of an image or a backup is waiting for
-        // space.
-        if is_short(data_dir_disk) || self.bytes_needed_by_transfers().is_some() {
-            low_devices.push(data_dir_disk.device);
+        round: u64,
+    ) -> Cleaning {
+        let mut cleaning = Cleaning::default();
+        let mut left = Leftovers::default();
+        let mut shortages = Vec::new();
+        for need in self.needs(data_dir_disk) {
+            let unmet = self.meet(&need, data_dir_disk.device, &mut left, &mut cleaning).await;
+            shortages.extend(unmet.filter(|_| need.is_for_leader));
+        }
+        self.clean_other_disks(data_dir_disk, task_disks, &mut left, &mut cleaning).await;
+        cleaning.is_unfinished = [left.build_cache, left.logs].contains(&Stock::Shrinking);
+
+        if !shortages.is_empty() {
+            let version_bytes = self.version_bytes().await;
+            // Reports cost traffic, so a node that stores nothing for the leader to delete sends none.
+            let is_awaited = shortages.iter().any(|it| it.cause != ShortageCause::FullDisk);
+            let folder = self.data_dir.join(BACKUPS);
+            let has_backups = helpers::unblock(move || disk::is_filled(&folder).unwrap_or(true));
+            if is_awaited || version_bytes > 0 || has_backups.await {
+                cleaning.report = Some(ShortageReport { round, shortages, version_bytes });
+            }
+        }
+        cleaning
+    }
+
+    /// Returns all that needs free space: a waiting image, waiting backups, and the data dir's disk
+    /// if it is nearly full.
+    fn needs(&self, data_dir_disk: &DiskState) -> Vec<SpaceNeed> {
+        let Ok((total, free)) = free_space::size(&self.data_dir) else { return Vec::new() };
+        let in_data_dir = |cause, free_bytes| SpaceNeed {
+            cause,
+            folder: self.data_dir.clone(),
+            free_bytes,
+            is_whole: cause == ShortageCause::Image,
+            is_for_leader: true,
+        };
+        let reserve = free_space::reserve(total);
+        let for_image = self.requests.missing(free.saturating_sub(reserve)).map(|missing_bytes| {
+            in_data_dir(ShortageCause::Image, free.max(reserve).saturating_add(missing_bytes))
+        });
+        // Go a little below the limit, so that the next few writes do not reach it again.
+        let desired_free =
+            (total / 100 * u64::from(100 - DISK_SHORT_PERCENT)).min(DISK_AMPLE_BYTES);
+        let for_disk = is_short(data_dir_disk)
+            .then(|| in_data_dir(ShortageCause::FullDisk, desired_free.saturating_add(1 << 20)));
+        for_image.into_iter().chain(self.requests.needs_of_backups()).chain(for_disk).collect()
+    }
+
+    /// Deletes what the node may delete for `need`, which is on the disk `device` if there is any
+    /// such thing. Returns what is still missing, if only the leader can help with that.
+    async fn meet(
+        &mut self,
+        need: &SpaceNeed,
+        device: u64,
+        left: &mut Leftovers,
+        cleaning: &mut Cleaning,
+    ) -> Option<Shortage> {
+        // A first backup is tried every night, so one that can never fit must not cost the caches.
+        let is_first_backup = need.is_whole && need.cause.repository().is_some();
+        let mut is_hopeless = is_first_backup && !self.could_fit(need, true).await;
+
+        while !is_hopeless && let Some(bytes) = need.missing_bytes() {
+            let free_before = self.free();
+            match node_step(need.cause, *left) {
+                NodeStep::DeleteImages => left.images = self.delete_images().await,
+                NodeStep::DeleteBuildCache => {
+                    left.build_cache = self.clean_build_cache(vec![device]).await;
+                }
+                // An image that can never fit costs no log line.
+                NodeStep::TrimLogs if need.is_whole && !self.could_fit(need, false).await => {
+                    is_hopeless = true;
+                }
+                NodeStep::TrimLogs => {
+                    left.logs = self.trim_logs(bytes).await;
+                    continue;
+                }
+                NodeStep::MeasureAgain => return None,
+                NodeStep::Wait => break,
+                NodeStep::AskLeader if need.is_for_leader => {
+                    return Some(Shortage { cause: need.cause, bytes });
+                }
+                NodeStep::AskLeader => break,
+            }
+            cleaning.freed_bytes += self.free().saturating_sub(free_before);
         }
 
-        let is_disk_short = match self.clean_build_cache(low_devices).await {
-            CacheCleanupResult::Progress => return NextStep::MeasureAgain,
-            // A running build is using the cache, and cleaning it afterwards may free enough. So
-            // treat the disk as not full for now, to spare the versions and backups.
-            CacheCleanupResult::InUse => false,
-            CacheCleanupResult::Done => is_short(data_dir_disk),
+        // A running backup notices by itself when its need is met, and otherwise need not wait any
+        // longer. The request of a failed one stays, because a cache that is blocked may go later.
+        let is_met = need.missing_bytes().is_none();
+        let is_over = if need.is_for_leader { is_met || is_hopeless } else { !is_met };
+        if is_over && need.cause.repository().is_some() {
+            self.requests.end(need);
+        }
+        None
+    }
+
+    /// Whether `need` could be met by deleting the logs, the old versions and all backups, and the
+    /// caches too if they are still there (`with_caches`).
+    async fn could_fit(&self, need: &SpaceNeed, with_caches: bool) -> bool {
+        let Some(missing_bytes) = need.missing_bytes() else { return true };
+        let (logs, backups) = (self.logs.clone(), self.data_dir.join(BACKUPS));
+        let mut bytes = match need.cause {
+            ShortageCause::BackupInFolder(_) => return true,
+            ShortageCause::Backup { counts_devices: false, .. } => {
+                helpers::unblock(move || logs.trimmable_bytes()).await
+            }
+            _ => helpers::unblock(move || logs.trimmable_bytes() + disk::bytes_in(&backups)).await,
         };
-        self.trim_logs_or_ask_leader(is_disk_short).await
+        bytes += self.version_bytes().await;
+        if with_caches && bytes < missing_bytes {
+            bytes += self.caches.bytes().await;
+        }
+        bytes >= missing_bytes
+    }
+
+    /// Deletes caches from the disks that are short for another reason than the data dir's free
+    /// bytes: those that lack inodes, and those that only tasks use. Also deletes the build caches of
+    /// removed projects.
+    async fn clean_other_disks(
+        &mut self,
+        data_dir_disk: &DiskState,
+        task_disks: &[DiskState],
+        left: &mut Leftovers,
+        cleaning: &mut Cleaning,
+    ) {
+        let others = task_disks.iter().filter(|disk| disk.device != data_dir_disk.device);
+        let without_inodes = data_dir_disk.lacks_inodes.then_some(data_dir_disk);
+        let short = Vec::from_iter(others.chain(without_inodes).filter(|disk| is_short(disk)));
+        let mut devices = Vec::from_iter(short.iter().map(|disk| disk.device));
+        let free_before = self.free();
+
+        // A system disk holds the data dir or the tasks' files.
+        if left.images == Stock::Deletable && short.iter().any(|disk| disk.disk.is_system) {
+            left.images = self.delete_images().await;
+            let (disk, folder) = (data_dir_disk.disk.clone(), self.data_dir.clone());
+            let tested = helpers::unblock(move || disk::test(disk, &folder, None)).await;
+            if tested.is_ok_and(|disk| !is_short(&disk)) {
+                devices.retain(|device| *device != data_dir_disk.device);
+            }
+        }
+        let needs_space = !devices.is_empty();
+        if left.build_cache == Stock::Deletable
+            || (needs_space && left.build_cache != Stock::Shrinking)
+        {
+            left.build_cache = self.clean_build_cache(devices).await;
+        }
+        if !short.is_empty() {
+            cleaning.freed_bytes += self.free().saturating_sub(free_before);
+        }
+    }
+
+    async fn delete_images(&self) -> Stock {
+        if self.caches.delete_images().await { Stock::Empty } else { Stock::Blocked }
     }
 
     /// Asks the runner to delete the build caches of removed projects, and to free cache space on
@@ -105,9 +219,9 @@ impl DiskCleaner {
     ///
     /// The caches of removed projects are deleted even if no disk is low, because they may hold
     /// secrets.
-    async fn clean_build_cache(&mut self, short_devices: Vec<u64>) -> CacheCleanupResult {
+    async fn clean_build_cache(&mut self, short_devices: Vec<u64>) -> Stock {
         if !self.runner.may_have_build_cache().await {
-            return CacheCleanupResult::Done;
+            return Stock::Empty;
         }
 
         // Get a hash of each existing project, by which the runner recognizes its cache. `None`
@@ -121,76 +235,47 @@ impl DiskCleaner {
         // Nothing is to do if no space is needed and the projects are the same as at the last
         // cleanup.
         if short_devices.is_empty() && projects == self.cleaned_for {
-            return CacheCleanupResult::Done;
+            return Stock::Empty;
         }
 
         let order = CacheCleanup { projects: projects.clone(), short_devices };
         let answer = Box::pin(self.runner.clean_build_cache(order));
-        let result = match with_timeout(ANSWERS_WITHIN, answer).await {
-            Some(Ok(result)) => result,
-            // The request has failed, for example because the runner is too old for it.
-            Some(Err(_)) => CacheCleanupResult::Done,
-            None => CacheCleanupResult::Progress,
-        };
-        if result == CacheCleanupResult::Done {
-            self.cleaned_for = projects;
-        }
-        result
-    }
-
-    /// Trims the logs, and decides whether to ask the leader to delete old versions and backups too.
-    /// Space is needed if an image push, a pull or a backup is waiting for it, or if `is_short` says
-    /// that the data dir's disk is nearly full.
-    ///
-    /// The leader is not asked if deleting all of this node's images and backups would not be
-    /// enough.
-    async fn trim_logs_or_ask_leader(&self, is_short: bool) -> NextStep {
-        let awaited_bytes = self.bytes_needed_by_transfers();
-        let bytes_over_limit = if is_short { self.bytes_over_limit() } else { None };
-        if awaited_bytes.is_none() && bytes_over_limit.is_none() {
-            return NextStep::Nothing;
-        }
-
-        let (folder, logs) = (self.data_dir.clone(), self.logs.clone());
-        let (deletable_bytes, freed_bytes) = helpers::unblock(move || {
-            // `copies` contains the backups.
-            let deletable_bytes =
-                disk::bytes_in(&folder.join("images")) + disk::bytes_in(&folder.join("copies"));
-            // A transfer that can never fit costs no log line.
-            let can_fit = |bytes: &u64| *bytes <= deletable_bytes + logs.trimmable_bytes();
-            let needed_bytes = awaited_bytes.filter(can_fit).max(bytes_over_limit);
-            (deletable_bytes, needed_bytes.map_or(0, |bytes| logs.free_space(bytes + 1)))
-        })
-        .await;
-
-        // Whether bytes are still missing, and the leader could free them.
-        let is_possible = |bytes: Option<u64>| {
-            let missing_bytes = bytes.and_then(|bytes| bytes.checked_sub(freed_bytes));
-            missing_bytes.is_some_and(|bytes| bytes <= deletable_bytes)
-        };
-        if is_possible(awaited_bytes) || is_possible(bytes_over_limit) {
-            // `is_awaited` tells the leader that a push, pull or backup is waiting for the space.
-            NextStep::AskLeader { is_awaited: is_possible(awaited_bytes) }
-        } else {
-            NextStep::Nothing
+        match with_timeout(ANSWERS_WITHIN, answer).await {
+            Some(Ok(CacheCleanupResult::Progress)) | None => Stock::Shrinking,
+            Some(Ok(CacheCleanupResult::InUse)) => Stock::Blocked,
+            // The request may have failed because the runner is too old for it.
+            Some(Ok(CacheCleanupResult::Done) | Err(_)) => {
+                self.cleaned_for = projects;
+                Stock::Empty
+            }
         }
     }
 
-    /// Returns how many bytes must be deleted until the data dir's disk is no longer nearly full,
-    /// or `None` if it has enough space or cannot be measured.
-    fn bytes_over_limit(&self) -> Option<u64> {
-        let (total, free) = free_space::size(&self.data_dir).ok()?;
-        let desired_free = total / 100 * u64::from(100 - DISK_SHORT_PERCENT);
-        if free < DISK_AMPLE_BYTES { desired_free.checked_sub(free) } else { None }
+    /// Trims the logs by `bytes`, or by a little more so that not every file of a backup waits for
+    /// another cut.
+    async fn trim_logs(&self, bytes: u64) -> Stock {
+        let logs = self.logs.clone();
+        let freed_bytes = helpers::unblock(move || logs.free_space(bytes.max(TASK_LOG_BYTES_KEPT)));
+        if freed_bytes.await >= bytes { Stock::Shrinking } else { Stock::Empty }
     }
 
-    /// Returns how many more bytes must be freed for a waiting image push, image pull or backup, or
-    /// `None` if none is waiting for space.
-    pub(super) fn bytes_needed_by_transfers(&self) -> Option<u64> {
-        self.images.room.missing(free_space::left_at(&self.data_dir).ok()?)
+    /// Returns how much this node would gain if the leader deleted all old versions.
+    async fn version_bytes(&self) -> u64 {
+        let answer = self.replica.ask(Principal::Admin, Request::SpareImages);
+        match with_timeout(ANSWERS_WITHIN, answer).await {
+            Some(Answer::SpareImages(images)) => self.caches.bytes_of_spare_images(&images).await,
+            _ => 0,
+        }
     }
 
-    pub(super) fn free(&self) -> u64 {
+    /// Whether an image or a backup is waiting for space.
+    pub(super) fn is_awaited(&self) -> bool {
+        let left = free_space::left_at(&self.data_dir);
+        left.is_ok_and(|left| self.requests.missing(left).is_some())
+            || !self.requests.needs_of_backups().is_empty()
+    }
+
+    fn free(&self) -> u64 {
         free_space::size(&self.data_dir).map_or(0, |(_, free)| free)
     }
 }

@@ -258,6 +258,7 @@ impl MainLoop {
             }
             Effect::LiftBackupRate { volume } => self.api.backup_rates.lift(volume),
             Effect::Prune(order) => self.pruning = Some(pruning::carry_out(&self.api, *order)),
+            Effect::MeasureBackups { id, orders } => pruning::measure(&self.api, id, orders),
             Effect::Transfer(order) => self.pruning = Some(transfer::carry_out(&self.api, *order)),
             Effect::StopPruning => self.pruning = None,
             Effect::LeaveRepositories => (self.bucket_backups, self.pruning) = Default::default(),
@@ -351,6 +352,7 @@ impl MainLoop {
             Effect::Drains { node, orders } => self.drains.set(&node, orders),
             Effect::AskForPolls(tasks) => self.polls = Some(polls::ask_for(&self.api, tasks)),
             Effect::Images(images) => self.runtime.images.have(images),
+            Effect::HoldImages(images) => self.runtime.fetches.hold(images),
             Effect::Prefetch(images) => self.runtime.fetches.set_upcoming(images),
             Effect::Heartbeat(url) => {
                 let replica = self.handle.clone();

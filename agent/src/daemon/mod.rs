@@ -64,6 +64,8 @@ pub fn main(build: BuildFeatures) -> ExitCode {
         Some(argument) if argument == "__mirror" => mirror_tunnel::main(),
         // Deletes expired data from a backup repository.
         Some(argument) if argument == "__prune" => drivers::copies::pruning::main(),
+        // Measures how much such a deletion would free.
+        Some(argument) if argument == "__measure" => drivers::copies::pruning::measure(),
         // Reads files from a backup.
         Some(argument) if argument == "__browse" => drivers::copies::browsing::main(),
         // Makes this machine, or a mounted SD card, a device.

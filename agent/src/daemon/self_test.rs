@@ -3,7 +3,7 @@
 //! record a minute.
 
 use super::{
-    disk_cleaner::{DiskCleaner, NextStep},
+    disk_cleaner::{Cleaning, DiskCleaner},
     memory_meter::MemoryMeter,
 };
 use crate::drivers::{
@@ -11,14 +11,17 @@ use crate::drivers::{
     images::Images,
     inbox::ReplicaHandle,
     moved_folder::exit_if_moved,
-    runtime::{Fetches, exec::RunnerHandle},
+    runtime::{Caches, exec::RunnerHandle},
 };
 use async_io::Timer;
 use disco_model::{
     base::limits::{
         CONDITIONS_MAX, DISK_AMPLE_BYTES, DISK_FULL_PERCENT, DISK_SHORT_PERCENT, SELF_TEST_EVERY_MS,
     },
-    cluster::condition::{DiskState, NodeCondition, NodeDisk},
+    cluster::{
+        condition::{DiskState, NodeCondition, NodeDisk},
+        disk_space::ShortageCause,
+    },
     io::Input,
     query::{Answer, Principal, Request},
     services::runner::ResidentProcess,
@@ -38,14 +41,14 @@ use std::{
 };
 
 const EVERY: Duration = Duration::from_millis(SELF_TEST_EVERY_MS);
-/// The pause between rounds while a transfer waits for disk space, or while space is being freed.
+/// The pause between rounds while an image waits for disk space, or while space is being freed.
 const SOON: Duration = Duration::from_millis(300);
+/// The pause between rounds while a backup waits for disk space, which may never come.
+const WHILE_BACKUP_WAITS: Duration = Duration::from_secs(1);
 const ANSWERS_WITHIN: Duration = Duration::from_secs(4);
 /// A disk that is silent for this long has failed. A busy one can take many seconds.
 const DISK_HANGS_AFTER: Duration = Duration::from_secs(60);
 const MIRRORS_EVERY_ROUNDS: u64 = 6;
-/// The disk cleaner does not run until this long after the start.
-const SETTLED_AFTER: Duration = Duration::from_secs(5);
 /// Free space is reported in steps of this size, so that a quiet disk causes no reports.
 const STEP_BYTES: u64 = 1 << 20;
 
@@ -54,7 +57,7 @@ pub(super) struct SelfTest {
     pub runner: Arc<RunnerHandle>,
     pub links: Links,
     pub ingress: Ingress,
-    pub fetches: Arc<Fetches>,
+    pub caches: Arc<Caches>,
     pub images: Arc<Images>,
     pub logs: Arc<Logs>,
     pub replica: ReplicaHandle,
@@ -110,8 +113,8 @@ impl SelfTest {
         let mut cleaner = DiskCleaner {
             data_dir: self.data_dir.clone(),
             runner: self.runner.clone(),
-            fetches: self.fetches.clone(),
-            images: self.images.clone(),
+            caches: self.caches.clone(),
+            requests: self.images.room.clone(),
             logs: self.logs.clone(),
             replica: self.replica.clone(),
             cleaned_for: None,
@@ -128,7 +131,6 @@ impl SelfTest {
         let mut mirrors = None;
         let mut writers = Vec::new();
         let mut has_writers_failed = false;
-        let began = Instant::now();
         loop {
             exit_if_moved();
             round += 1;
@@ -172,24 +174,17 @@ impl SelfTest {
                 .results(|| self.test_data_dir(), &self.data_dir.display().to_string())
                 .await;
 
-            // Clean nothing in the first seconds. The replica may not have applied the log entries
-            // that list the pushed images yet, so those images would seem unused.
-            let mut next = NextStep::Nothing;
-            if began.elapsed() >= SETTLED_AFTER {
-                let before = cleaner.free();
-                let needs_space = cleaner.clean_images(&disks, &task_disks_test.last).await;
-                if needs_space {
-                    disks = data_dir_test
-                        .results(|| self.test_data_dir(), &self.data_dir.display().to_string())
-                        .await;
-                }
-                if let Some(disk) = disks.first() {
-                    next = cleaner.clean_further(disk, &task_disks_test.last).await;
-                }
-                let bytes = cleaner.free().saturating_sub(before);
-                if needs_space && bytes >= STEP_BYTES {
-                    freed = Some((bytes, Instant::now()));
-                }
+            let mut cleaning = Cleaning::default();
+            if self.caches.is_settled()
+                && let Some(disk) = disks.first()
+            {
+                cleaning = Box::pin(cleaner.clean(disk, &task_disks_test.last, round)).await;
+            }
+            if cleaning.freed_bytes >= STEP_BYTES {
+                freed = Some((cleaning.freed_bytes, Instant::now()));
+                disks = data_dir_test
+                    .results(|| self.test_data_dir(), &self.data_dir.display().to_string())
+                    .await;
             }
 
             let free = disks.first().map_or(0, |disk| disk.free);
@@ -216,9 +211,7 @@ impl SelfTest {
             if ingress.has_closed_port {
                 conditions.extend(ingress.problem.map(NodeCondition::PortClosed));
             }
-            if matches!(next, NextStep::AskLeader { .. }) {
-                conditions.push(NodeCondition::SpaceNeeded(round));
-            }
+            conditions.extend(cleaning.report.clone().map(NodeCondition::DiskShort));
             conditions.extend(
                 freed
                     .filter(|(_, at)| at.elapsed() < EVERY)
@@ -239,17 +232,22 @@ impl SelfTest {
 
             // Start the next round soon if a transfer is waiting for space, or if the cleanup is
             // making progress.
-            let is_urgent = match next {
-                NextStep::Nothing => {
-                    began.elapsed() < SETTLED_AFTER && cleaner.bytes_needed_by_transfers().is_some()
-                }
-                NextStep::MeasureAgain => true,
-                NextStep::AskLeader { is_awaited } => is_awaited || free > free_before + STEP_BYTES,
+            let shortages = cleaning.report.map(|report| report.shortages).unwrap_or_default();
+            let pause = if cleaning.is_unfinished
+                || (!self.caches.is_settled() && cleaner.is_awaited())
+                || shortages.iter().any(|shortage| shortage.cause == ShortageCause::Image)
+                || (!shortages.is_empty() && free > free_before + STEP_BYTES)
+            {
+                SOON
+            } else if shortages.iter().any(|shortage| shortage.cause.repository().is_some()) {
+                WHILE_BACKUP_WAITS
+            } else {
+                EVERY
             };
             (last_reported, free_before) = (conditions, free);
             // The code of this test need not stay in memory until the next one.
             syscall::give_back_memory();
-            async { _ = Timer::after(if is_urgent { SOON } else { EVERY }).await }
+            async { _ = Timer::after(pause).await }
                 .or(self.images.room.news())
                 .or(self.ingress.port_news())
                 .or(self.memory.follow_starts())

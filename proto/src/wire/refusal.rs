@@ -158,6 +158,7 @@ pub fn into_status(answer: Answer) -> Status {
         | Answer::DeviceProgram(_)
         | Answer::ProgramStock(_)
         | Answer::ProjectFingerprints(_)
+        | Answer::SpareImages(_)
         | Answer::ImageSources(_) => {
             refuse("internal", "internal error: the answer belongs to another request")
         }

@@ -1,7 +1,7 @@
 //! Old snapshots go, and `restic` accepts what stays, wherever the pruning ends.
 
 use super::*;
-use disco_copies::{ExpiredSnapshots, THINNABLE_TAG, prune};
+use disco_copies::{ExpiredSnapshots, THINNABLE_TAG, measure_pruning, prune};
 
 /// Ends like a killed process before its change number `changes_left`.
 struct Dying {
@@ -124,6 +124,30 @@ fn old_snapshots_and_only_their_data_go_unless_they_are_kept_or_held() {
         &["restore", &next.snapshot, "--target", &around.path().join("restored").to_string_lossy()],
     );
     assert_same(&around.path().join("data"), &around.path().join("restored/data"));
+}
+
+#[test]
+fn a_measurement_foretells_what_a_pruning_frees_and_deletes_nothing() {
+    let around = folder();
+    let (mut place, all) = nights(around.path(), 4);
+    let stored = stored_bytes(&mut place) as u64;
+    let expired = ExpiredSnapshots {
+        up_to: Some(&all[2]),
+        held: Some(&all[0]),
+        kept: &all[3..],
+        thinned: &[],
+    };
+    let (deletable, total) = measure_pruning(&mut place, &SECRET, expired).expect("it is sound");
+    assert_eq!((ids(&mut place), total), (all.clone(), stored));
+    // Only the dumps of two nights go, because the later snapshot has their photos too.
+    assert_eq!(deletable / FILE_BYTES as u64, 2 * 3);
+    let freed = prune(&mut place, &SECRET, expired, |_| u64::MAX).expect("it is sound");
+    assert!(freed.abs_diff(deletable) < 10_000, "{freed} {deletable}");
+
+    let newest = [back_up_now(&mut place, &around.path().join("data"), around.path()).snapshot];
+    let unchanged = ExpiredSnapshots { up_to: Some(&all[3]), kept: &newest, ..expired };
+    let (deletable, _) = measure_pruning(&mut place, &SECRET, unchanged).expect("it is sound");
+    assert!(deletable < 10_000, "the newest snapshot has the same data: {deletable}");
 }
 
 #[test]

@@ -188,6 +188,9 @@ pub(crate) const KEPT_SECRETS: u32 = 12;
 pub(crate) const DAILY_BACKUPS: u32 = 12;
 /// Nodes delete build caches for space, and a repository remembers that it has lost backups for space.
 pub(crate) const DISK_CLEANER: u32 = 12;
+/// The leader names the version or the backups that go for disk space. A backup's failure no longer
+/// deletes any.
+pub(crate) const DISK_ORDER: u32 = 15;
 
 /// The state records which nodes have announced their shutdown.
 pub(crate) const PLANNED_REBOOTS: u32 = 12;

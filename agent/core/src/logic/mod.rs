@@ -4,6 +4,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod clock;
+pub mod disk_order;
 mod first_start;
 pub mod formation;
 mod health;

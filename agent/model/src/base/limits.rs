@@ -633,6 +633,8 @@ pub const DISK_SHORT_PERCENT: u8 = 88;
 /// From this use of its bytes or inodes on, a disk is a problem, until it is below
 /// `DISK_SHORT_PERCENT` again.
 pub const DISK_FULL_PERCENT: u8 = 90;
+/// The most backups for which a node asks for disk space at a time.
+pub const WAITING_BACKUPS_MAX: usize = 8;
 /// A disk with this much free space is neither short nor full, however large it is.
 pub const DISK_AMPLE_BYTES: u64 = 10 * 1024 * 1024 * 1024;
 /// The store, the daemon and the runner each set this much aside, so that they can work on a full

@@ -2,8 +2,9 @@
 //! leader. The leader keeps them in memory, and not in the replicated log: a full disk may prevent
 //! writes to that log, and must still show in the status.
 
+use super::disk_space::ShortageReport;
 use crate::{
-    base::{digest::Digest, ids::NodeId},
+    base::{digest::Digest, ids::NodeId, names::ProjectName},
     problem::Problem,
 };
 use alloc::{string::String, vec, vec::Vec};
@@ -43,11 +44,12 @@ pub enum NodeCondition {
     /// The daemon runs without its Raft data.
     #[n(4)]
     StoreDamaged(#[n(0)] String),
-    /// The node has deleted what it may delete by itself, and needs more disk space. The number
-    /// counts the node's attempts, so that the leader can tell a new measurement from an old
-    /// measurement.
+    /// Like `DiskShort`, from a node of release 0.4.0, which sends only `ShortageReport::round`.
     #[n(5)]
     SpaceNeeded(#[n(0)] u64),
+    /// The node has deleted what it may delete by itself, and needs more disk space.
+    #[n(52)]
+    DiskShort(#[n(0)] ShortageReport),
     /// The node has just deleted this many bytes of unused images, layers and build caches.
     #[n(6)]
     SpaceFreed(#[n(0)] u64),
@@ -119,7 +121,7 @@ pub struct DiskState {
 }
 
 /// The steps by which the cluster frees space on a node's disk, in this order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum DiskCleanupStep {
     /// Only an event: see [`NodeCondition::SpaceFreed`].
     #[n(0)]
@@ -130,6 +132,35 @@ pub enum DiskCleanupStep {
     /// Deletes the oldest backups of a volume that the node keeps.
     #[n(2)]
     Backups,
+    /// Deletes this version of a project (feature level 15, as are the next steps).
+    #[n(3)]
+    VersionOf {
+        #[n(0)]
+        project: ProjectName,
+        #[n(1)]
+        number: u32,
+    },
+    /// Deletes the backups with these times from a repository.
+    #[n(4)]
+    BackupsOf {
+        #[n(0)]
+        repository: u64,
+        #[n(1)]
+        times_ms: Vec<u64>,
+    },
+    /// Deletes the repository with this number, which has only scheduled backups on their volume's
+    /// own disk.
+    #[n(5)]
+    Repository(#[n(0)] u64),
+}
+
+impl DiskCleanupStep {
+    pub fn feature_level(&self) -> u32 {
+        match self {
+            Self::Freed(_) | Self::Version | Self::Backups => 9,
+            Self::VersionOf { .. } | Self::BackupsOf { .. } | Self::Repository(_) => 15,
+        }
+    }
 }
 
 impl NodeCondition {
@@ -160,6 +191,7 @@ impl NodeCondition {
             NodeCondition::DockerRunsStack(stack) => vec![stack],
             NodeCondition::SecondWriter { service, path, other } => vec![service, path, other],
             NodeCondition::SpaceNeeded(_)
+            | NodeCondition::DiskShort(_)
             | NodeCondition::SpaceFreed(_)
             | NodeCondition::LacksImages(_)
             | NodeCondition::DiskStaysSlow(_)
@@ -193,7 +225,9 @@ impl NodeCondition {
                 Problem::SecondWriter { node, service, path, other }
             }
             NodeCondition::DockerRunsStack(stack) => Problem::DockerRunsStack { node, stack },
-            NodeCondition::SpaceNeeded(_) | NodeCondition::SpaceFreed(_) => return None,
+            NodeCondition::SpaceNeeded(_)
+            | NodeCondition::DiskShort(_)
+            | NodeCondition::SpaceFreed(_) => return None,
             // Whenever a user pushes an image, the other managers lack it until they have copied
             // it. That is normal.
             NodeCondition::LacksImages(_) => return None,

@@ -6,6 +6,7 @@ pub mod admin;
 pub mod authority;
 pub mod condition;
 pub mod device_release;
+pub mod disk_space;
 pub mod fleet;
 pub(super) mod host;
 pub mod joiner;

@@ -350,6 +350,15 @@ pub enum Request {
     /// list of digests follows.
     #[n(26)]
     DeleteLayers(#[n(0)] Vec<Digest>),
+    /// Measure the build caches that no build uses, and the unpacked layers that are neither in
+    /// `keep` nor a running task's (feature level 15). Their bytes follow.
+    #[n(27)]
+    MeasureCaches {
+        #[n(0)]
+        cluster: ClusterId,
+        #[n(1)]
+        keep: Vec<Digest>,
+    },
     /// Read or write files for `disco cp`. `FilesOutput` messages follow.
     #[n(40)]
     Files {

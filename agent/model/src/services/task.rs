@@ -468,6 +468,10 @@ pub struct NodeOrders {
     /// with the login for its registry. Never stored.
     #[n(14)]
     pub upcoming_images: Option<Vec<(Image, Option<SecretValue>)>>,
+    /// The fingerprints of images and uploads that the node must not delete, although no task may
+    /// need them now.
+    #[n(21)]
+    pub held_images: Option<Vec<u64>>,
     /// The memory that each service's next task needs. Only managers get this, because the next
     /// leader must place the current leader's tasks if that leader is lost. Never stored.
     #[n(15)]

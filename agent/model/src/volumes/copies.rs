@@ -589,7 +589,7 @@ pub struct BackupOrder {
     /// Keep the disk below `OWN_DISK_PERCENT_MAX`: see [`Repository::is_scheduled_on_own_disk`].
     pub spares_disk: bool,
     /// The volume is on a device. During a restore, a device can only read the repository. Its
-    /// backups keep a server's disk below `OWN_DISK_PERCENT_MAX`, and nothing is deleted for them.
+    /// backups keep a server's disk below `OWN_DISK_PERCENT_MAX`, and cost it only its caches.
     pub is_on_device: bool,
     /// Other volumes are backed up in the same pause. `options` has the limit of that whole pause.
     pub shares_pause: bool,

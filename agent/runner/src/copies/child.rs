@@ -430,8 +430,16 @@ fn check_size(
     if !snapshots.is_empty() {
         return Ok(());
     }
-    let free_bytes = repository.free_bytes().map_err(cannot("reach the backups"))?;
     let data = measure()?;
+    let mut free_bytes = repository.free_bytes().map_err(cannot("reach the backups"))?;
+    // Ask for room, unless the backup would not start anyway.
+    let needed_bytes = data.bytes.saturating_mul(2);
+    if free_bytes < needed_bytes
+        && !(order.is_first && is_large(&data))
+        && repository.make_room(needed_bytes).is_ok()
+    {
+        free_bytes = needed_bytes;
+    }
     // Progress reports use the measured size as their total.
     repository.set_progress_total(&data);
     match size_refusal(&order.name, &data, free_bytes, order.is_first) {

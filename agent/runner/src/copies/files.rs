@@ -103,6 +103,16 @@ impl RemoteRepository {
         Ok(free_bytes)
     }
 
+    /// Asks the node with the repository to free disk space for `bytes` more, and waits for that.
+    ///
+    /// # Errors
+    /// The node cannot free enough, cannot be reached, or is too old for the request.
+    pub(super) fn make_room(&mut self, bytes: u64) -> io::Result<()> {
+        self.send_request(FileRequest::MakeRoom(bytes))?;
+        while self.receive_answer_part()?.is_some() {}
+        Ok(())
+    }
+
     /// Receives the next part of the answer to a request, or `None` if the answer is complete. A
     /// reported failure becomes an error, and sets `is_full` if it was for lack of space.
     fn receive_answer_part(&mut self) -> io::Result<Option<FileAnswer>> {

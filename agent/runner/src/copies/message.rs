@@ -192,6 +192,10 @@ pub enum FileRequest {
     /// `Done`.
     #[n(5)]
     FreeBytes,
+    /// Ask the node to free disk space until the repository can store this many more bytes. The
+    /// answer is `Done` if it can then.
+    #[n(6)]
+    MakeRoom(#[n(0)] u64),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

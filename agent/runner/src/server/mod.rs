@@ -150,6 +150,9 @@ async fn serve(connection: u64, stream: Async<UnixStream>, request: Request, sha
             let _ = messages.send(Message::JobEnded).await;
             result
         }
+        Request::MeasureCaches { cluster, keep } => {
+            Box::pin(send_cache_bytes(&stream, layers, cluster, keep, &messages)).await
+        }
         Request::FolderSums(path) => send_folder_checksums(&stream, path).await,
         // This request asks either whether a device such as a GPU exists, or whether a path has
         // data.
@@ -235,6 +238,27 @@ async fn send_disk_usage(stream: &Async<UnixStream>, layers_folder: Arc<Path>) -
             .unwrap_or_default()
     };
     send_result_of(stream, layers_folder, usage).await
+}
+
+/// Sends the disk space of the idle build caches of `cluster`, and of the layers that are neither in
+/// `keep` nor a running task's.
+async fn send_cache_bytes(
+    stream: &Async<UnixStream>,
+    layers_folder: Arc<Path>,
+    cluster: ClusterId,
+    keep: Vec<Digest>,
+    messages: &Sender<Message>,
+) -> io::Result<()> {
+    let keep = with_layers_in_use(keep, messages).await;
+    let cache = storage::build_cache::folder(runner_folder_of(&layers_folder), cluster);
+    let measure = move |tasks: Vec<_>| {
+        let bytes = || {
+            let of_builds = storage::build_cache::unused_bytes(&cache, &tasks);
+            Ok(layers::bytes_outside(&layers_folder, &keep) + of_builds)
+        };
+        with_all_files(bytes).unwrap_or(0)
+    };
+    send_result_of(stream, running_tasks(messages).await, measure).await
 }
 
 /// Sends the checksums of the folder at `path`, or `None` if it cannot be read.

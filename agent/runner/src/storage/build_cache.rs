@@ -11,7 +11,7 @@ use disco_model::{
     },
     services::runner::VOLUMES,
 };
-use disco_os::user_namespace::with_all_files;
+use disco_os::{disk, user_namespace::with_all_files};
 use std::{
     fs::{self, DirEntry},
     io,
@@ -45,13 +45,23 @@ pub(crate) fn serve(
     static DELETING: Mutex<()> = Mutex::new(());
     let Ok(_deleting) = DELETING.try_lock() else { return CacheCleanupResult::Progress };
 
-    let builds = running.iter().filter(|task| task.order.spec.builds_on.is_some());
-    let building: Vec<_> =
-        builds.map(|task| ProjectName::from_full_name(&task.order.service)).collect();
-    clean(cache, order, &building).unwrap_or_else(|error| {
+    clean(cache, order, &building_projects(running)).unwrap_or_else(|error| {
         log::warn!("cannot clean the build cache in {}: {error}", cache.display());
         CacheCleanupResult::Done
     })
+}
+
+/// Returns the disk space of those parts of the build cache at `cache` that no build among the
+/// `running` tasks uses. On a node without root, call this in a user namespace.
+pub(crate) fn unused_bytes(cache: &Path, running: &[CowArc<TaskFile>]) -> u64 {
+    let building = building_projects(running);
+    let parts = fs::read_dir(cache).into_iter().flatten().flatten().filter_map(CacheFolder::of);
+    parts.filter(|part| !part.is_used_by(&building)).map(|part| disk::bytes_in(&part.path)).sum()
+}
+
+fn building_projects(running: &[CowArc<TaskFile>]) -> Vec<ProjectName> {
+    let builds = running.iter().filter(|task| task.order.spec.builds_on.is_some());
+    builds.map(|task| ProjectName::from_full_name(&task.order.service)).collect()
 }
 
 /// The folder of one project, or the working folder of a build.
@@ -70,6 +80,14 @@ impl CacheFolder {
         };
         let metadata = entry.metadata().ok().filter(fs::Metadata::is_dir)?;
         Some(CacheFolder { path: entry.path(), project, used_at: metadata.modified().ok()? })
+    }
+
+    /// Whether a build of one of the `building` projects uses the folder.
+    fn is_used_by(&self, building: &[ProjectName]) -> bool {
+        match &self.project {
+            Some(project) => building.contains(project),
+            None => !building.is_empty(),
+        }
     }
 }
 
@@ -95,10 +113,6 @@ fn clean(
     let is_disk_low = order.short_devices.contains(&fs::metadata(cache)?.dev());
     let is_obsolete =
         |part: &CacheFolder| part.project.as_ref().is_none_or(|it| order.is_removed(it));
-    let is_in_use = |part: &CacheFolder| match &part.project {
-        Some(project) => building.contains(project),
-        None => !building.is_empty(),
-    };
     // On a node without root, the builds' files can be reached only in a user namespace.
     let mut parts: Vec<CacheFolder> = with_all_files(|| {
         Ok(fs::read_dir(cache)?.flatten().filter_map(CacheFolder::of).collect())
@@ -108,7 +122,7 @@ fn clean(
         return Ok(CacheCleanupResult::Done);
     }
 
-    let unused = parts.iter().filter(|part| !is_in_use(part));
+    let unused = parts.iter().filter(|part| !part.is_used_by(building));
     let obsolete_first_then_oldest = |part: &&CacheFolder| (!is_obsolete(part), part.used_at);
     let Some(part) = unused.min_by_key(obsolete_first_then_oldest) else {
         return Ok(CacheCleanupResult::InUse);

@@ -221,7 +221,7 @@ pub(super) fn start_node(
         runner: runtime.runner.clone(),
         links: links.clone(),
         ingress: ingress.clone(),
-        fetches: runtime.fetches.clone(),
+        caches: runtime.caches.clone(),
         images: images.clone(),
         logs: runtime.logs.clone(),
         replica: handle.clone(),

@@ -12,7 +12,7 @@ use crate::drivers::{
     copies::{
         bucket::BucketFiles,
         keeper,
-        keeper::{NodeFiles, RepositoryStore},
+        keeper::{NodeFiles, RepositoryStore, Usage},
         place::PlaceFolder,
         rate_limit::RateLimit,
         shared_pause::SharedPause,
@@ -156,12 +156,7 @@ fn backup_folder_opener(
     request: v1::VolumeAsk,
 ) -> impl FnOnce() -> std::io::Result<Box<dyn RepositoryStore + Send>> + Send + use<> {
     let backups_dir = api.backups_dir.clone();
-    // When space runs out, the repository asks the node's disk cleaner to free some. It shares that
-    // channel (`room`) with the image store. A folder that the user named may be on another disk,
-    // so it gets a dummy channel.
-    let space_reclaimer =
-        if request.folder.is_empty() { api.images.room.clone() } else { Arc::default() };
-    let logs = request.folder.is_empty().then(|| api.logs.clone());
+    let room = api.images.room.clone();
     move || -> std::io::Result<Box<dyn RepositoryStore + Send>> {
         Ok(match request.work.as_str() {
             // Read-only access, which is used to restore from the backups of an earlier cluster.
@@ -171,20 +166,17 @@ fn backup_folder_opener(
             CLUSTER_BACKUP => {
                 Box::new(PlaceFolder(keeper::folder_of_cluster(&backups_dir, &request.folder)?))
             }
-            SPARE_DISK => Box::new(NodeFiles::sparing(
-                keeper::folder_of(&backups_dir, &request.folder, request.number)?,
-                logs,
-            )),
-            FOR_DEVICE => Box::new(NodeFiles::for_device(keeper::folder_of(
-                &backups_dir,
-                "",
-                request.number,
-            )?)?),
             // The repository of one of this cluster's volumes.
-            _ => Box::new(NodeFiles::new(
-                keeper::folder_of(&backups_dir, &request.folder, request.number)?,
-                space_reclaimer,
-            )),
+            work => {
+                let usage = match work {
+                    _ if !request.folder.is_empty() => Usage::InFolder,
+                    SPARE_DISK => Usage::OwnDisk,
+                    FOR_DEVICE => Usage::Device,
+                    _ => Usage::InDataDir,
+                };
+                let folder = keeper::folder_of(&backups_dir, &request.folder, request.number)?;
+                Box::new(NodeFiles::new(folder, request.number, usage, room)?)
+            }
         })
     }
 }

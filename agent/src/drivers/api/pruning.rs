@@ -3,15 +3,16 @@
 
 use super::{
     Api,
-    copies::{self, CopyEndpoint, PRUNE, VolumeReplies},
+    copies::{self, CopyEndpoint, PRUNE, SERVE_REPOSITORY, VolumeReplies},
 };
 use disco_model::{
     base::codec,
+    cluster::disk_space::{MeasurementId, RepositorySize, RepositorySizes},
     io::Input,
     volumes::copies::{BackupOutcome, PruneError, PruneOrder},
 };
 use disco_os::{
-    helpers,
+    frame, helpers,
     syscall::{ChildSetup, prepare_child},
 };
 use proto::wire::refusal::refuse;
@@ -35,7 +36,7 @@ pub(crate) fn carry_out(api: &Arc<Api>, order: PruneOrder) -> smol::Task<()> {
         let failed = |reason: String, is_damage| Err(PruneError { reason, is_damage });
         // `connect` runs the whole job: it starts the pruning process, and relays between that
         // process and the repository's storage until the process finishes. `Ready` means success.
-        let outcome = match Box::pin(connect(&api, &order)).await {
+        let outcome = match Box::pin(connect(&api, &order, None)).await {
             Ok(BackupOutcome::Ready) => Ok(()),
             Ok(BackupOutcome::Damaged { reason, .. }) => failed(reason, true),
             Ok(BackupOutcome::Failed(reason)) => failed(reason, false),
@@ -54,13 +55,51 @@ pub(crate) fn carry_out(api: &Arc<Api>, order: PruneOrder) -> smol::Task<()> {
     })
 }
 
+/// Starts to measure how much each of the prunings in `orders` would free, and reports the sizes as
+/// `BackupsMeasured`.
+pub(crate) fn measure(api: &Arc<Api>, id: MeasurementId, orders: Vec<PruneOrder>) {
+    let (api, spawner) = (api.clone(), api.peers.spawner().clone());
+    let work = async move {
+        let mut sizes = RepositorySizes::new();
+        for order in orders {
+            match Box::pin(measure_one(&api, &order)).await {
+                Ok(size) => _ = sizes.insert(order.repository, size),
+                Err(error) => {
+                    log::warn!("cannot measure the backups {}: {error}", order.repository)
+                }
+            }
+        }
+        api.replica.report(Input::BackupsMeasured { id, sizes });
+    };
+    spawner.0.spawn(work).detach();
+}
+
+async fn measure_one(api: &Arc<Api>, order: &PruneOrder) -> io::Result<RepositorySize> {
+    let (results, child_end) = UnixStream::pair()?;
+    let results = Async::new(results)?;
+    match connect(api, order, Some(child_end.into())).await {
+        Ok(BackupOutcome::Damaged { reason, .. } | BackupOutcome::Failed(reason)) => {
+            Err(io::Error::other(reason))
+        }
+        Ok(_) => frame::receive(&mut &results).await?.ok_or(io::ErrorKind::UnexpectedEof.into()),
+        Err(status) => Err(io::Error::other(status.message().to_owned())),
+    }
+}
+
 /// Starts the child process that prunes a backup repository, and relays its file requests to the
-/// node or bucket that stores the repository until it reports an outcome.
-async fn connect(api: &Arc<Api>, order: &PruneOrder) -> Result<BackupOutcome, Status> {
+/// node or bucket that stores the repository until it reports an outcome. With `size_output`, the
+/// process may delete nothing, and writes there how much it would free.
+async fn connect(
+    api: &Arc<Api>,
+    order: &PruneOrder,
+    size_output: Option<OwnedFd>,
+) -> Result<BackupOutcome, Status> {
+    let (subcommand, work) =
+        if size_output.is_some() { ("__measure", SERVE_REPOSITORY) } else { ("__prune", PRUNE) };
     let storage =
-        CopyEndpoint::connect_to_backup_storage(api, &order.storage, order.repository, PRUNE)
+        CopyEndpoint::connect_to_backup_storage(api, &order.storage, order.repository, work)
             .await?;
-    let stream = start("__prune", None).await.map_err(|error| {
+    let stream = start(subcommand, size_output).await.map_err(|error| {
         refuse("unavailable", format!("cannot start the process that prunes backups: {error}"))
     })?;
     let mut child =

@@ -2,19 +2,15 @@
 //! on a disk that cluster.js names. The files are encrypted, and this node does not need the key to
 //! store them.
 
-use crate::drivers::disk_space::SpaceRequests;
+use crate::drivers::disk_space::{SpaceNeed, SpaceRequests};
 use async_channel::{Receiver, Sender};
 use disco_copies::{FolderStorage, GET_BYTES_MAX, RepositoryStorage, is_name};
-use disco_model::base::{
-    codec,
-    limits::{OWN_DISK_PERCENT_MAX, TASK_LOG_BYTES_KEPT},
-    shell,
+use disco_model::{
+    base::{codec, limits::OWN_DISK_PERCENT_MAX, shell},
+    cluster::disk_space::ShortageCause,
 };
 use disco_os::{free_space, syscall::effective_uid};
-use disco_runner::{
-    copies::message::{FileAnswer, FileRequest, FromChild, NAMES_MAX, PIECE_BYTES},
-    task_logs::Logs,
-};
+use disco_runner::copies::message::{FileAnswer, FileRequest, FromChild, NAMES_MAX, PIECE_BYTES};
 use std::{
     fs::{self, DirBuilder, File},
     io::{self, ErrorKind, Read},
@@ -123,75 +119,63 @@ pub(crate) trait RepositoryStore: RepositoryStorage {
         Ok(None)
     }
 
-    /// Frees some space at once, towards `bytes`. Returns whether anything was freed.
-    fn try_to_free(&mut self, _bytes: u64) -> bool {
-        false
+    /// Called when `length` more bytes do not fit. Frees the space if the storage can do that now.
+    /// `is_whole` says that they are for a whole backup, and not for its next file.
+    ///
+    /// # Errors
+    /// They still do not fit. The message is for the user.
+    fn make_room(&mut self, _length: u64, _is_whole: bool) -> io::Result<()> {
+        Err(io::Error::new(ErrorKind::StorageFull, DISK_IS_FULL))
     }
+}
 
-    /// Called when a file of this length does not fit, so that the storage can free space. Returns
-    /// the reason for the user.
-    fn lacks_room(&mut self, _length: u64) -> String {
-        DISK_IS_FULL.into()
-    }
+/// What a repository on this node is opened for. That decides how much of the disk it may fill.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Usage {
+    /// Backups leave the node's reserve free.
+    InDataDir,
+    /// The same, in a folder that cluster.js names.
+    InFolder,
+    /// A scheduled backup on its volume's own disk fills that only up to `OWN_DISK_PERCENT_MAX`. The
+    /// backups of devices do not count as used space here, or they would displace this one.
+    OwnDisk,
+    /// A device's backup fills the disk only up to `OWN_DISK_PERCENT_MAX`.
+    Device,
+    ReadOnly,
 }
 
 /// A repository on this node.
 pub(crate) struct NodeFiles {
     folder: FolderStorage,
+    number: u64,
+    usage: Usage,
     room: Arc<SpaceRequests>,
     written: u64,
-    is_read_only: bool,
-    /// See `BackupOrder::spares_disk`.
-    spares_disk: bool,
-    /// The logs to trim before such a backup fails, because older backups would be deleted then.
-    logs: Option<Arc<Logs>>,
-    is_for_device: bool,
     /// The used bytes that do not count towards `OWN_DISK_PERCENT_MAX`.
     ignored_bytes: u64,
 }
 
 impl NodeFiles {
-    pub(crate) fn new(folder: PathBuf, room: Arc<SpaceRequests>) -> NodeFiles {
-        NodeFiles {
-            folder: FolderStorage(folder),
-            room,
-            written: 0,
-            is_read_only: false,
-            spares_disk: false,
-            logs: None,
-            is_for_device: false,
-            ignored_bytes: 0,
-        }
-    }
-
-    /// Opens a repository for a scheduled backup on the volume's own disk. That backup fills the
-    /// disk only up to `OWN_DISK_PERCENT_MAX`, and no image or version is deleted for it. `logs`
-    /// are the logs on the same disk.
-    ///
-    /// The backups of devices do not count as used space here, or they would displace this one.
-    pub(crate) fn sparing(folder: PathBuf, logs: Option<Arc<Logs>>) -> NodeFiles {
-        let ignored_bytes = folder.parent().map_or(0, bytes_of_devices);
-        NodeFiles {
-            spares_disk: true,
-            logs,
-            ignored_bytes,
-            ..NodeFiles::new(folder, Arc::default())
-        }
-    }
-
-    /// Opens a repository for the backup of a device. That backup fills the disk only up to
-    /// `OWN_DISK_PERCENT_MAX`, and nothing is deleted for it.
+    /// Opens the repository with this `number` in `folder`. When it lacks space, it asks `room`.
     ///
     /// # Errors
-    /// The folder cannot be made.
-    pub(crate) fn for_device(folder: PathBuf) -> io::Result<NodeFiles> {
-        let files = NodeFiles {
-            spares_disk: true,
-            is_for_device: true,
-            ..NodeFiles::new(folder, Arc::default())
+    /// The folder for a device cannot be made.
+    pub(crate) fn new(
+        folder: PathBuf,
+        number: u64,
+        usage: Usage,
+        room: Arc<SpaceRequests>,
+    ) -> io::Result<NodeFiles> {
+        let ignored_bytes = match usage {
+            Usage::OwnDisk => folder.parent().map_or(0, bytes_of_devices),
+            _ => 0,
         };
-        files.open()?;
-        File::create(files.folder.0.join(DEVICE_MARK))?;
+        let folder = FolderStorage(folder);
+        let files = NodeFiles { folder, number, usage, room, written: 0, ignored_bytes };
+        if usage == Usage::Device {
+            files.open()?;
+            File::create(files.folder.0.join(DEVICE_MARK))?;
+        }
         Ok(files)
     }
 
@@ -207,7 +191,7 @@ impl NodeFiles {
             };
             io::Error::other(format!("cannot read {path}: {error}; {remedy}"))
         })?;
-        Ok(NodeFiles { is_read_only: true, ..NodeFiles::new(path.into(), Arc::default()) })
+        NodeFiles::new(path.into(), 0, Usage::ReadOnly, Arc::default())
     }
 
     fn open(&self) -> io::Result<File> {
@@ -215,10 +199,39 @@ impl NodeFiles {
         File::open(&self.folder.0)
     }
 
-    /// Returns the disk space reserved for this node's own images and volumes: a tenth of the disk,
-    /// but at most 10 GiB.
-    fn spared(&self) -> io::Result<u64> {
-        Ok((free_space::size(&self.folder.0)?.0 / 10).min(10 << 30))
+    /// Returns how many bytes backups must leave free for the node, and how many they must leave
+    /// free to stay below `OWN_DISK_PERCENT_MAX`.
+    fn floors(&self) -> io::Result<(u64, u64)> {
+        let (total, _) = free_space::size(&self.folder.0)?;
+        let reserve = free_space::reserve(total);
+        // This much more is for the node's own images and volumes.
+        let spared = (total / 10).min(10 << 30);
+        if !matches!(self.usage, Usage::OwnDisk | Usage::Device) {
+            return Ok((reserve + spared, 0));
+        }
+        let at_limit = free_space::free_at_percent(&self.folder.0, OWN_DISK_PERCENT_MAX)?;
+        // Even beside the backups of devices, the node keeps all of its reserve.
+        let for_node = if self.ignored_bytes > 0 { reserve + spared } else { reserve };
+        Ok((for_node, at_limit.saturating_sub(self.ignored_bytes)))
+    }
+
+    /// Returns what the node must free so that `length` more bytes fit.
+    fn need(&self, length: u64, is_whole: bool) -> io::Result<SpaceNeed> {
+        let (for_node, at_limit) = self.floors()?;
+        let repository = self.number;
+        let cause = match self.usage {
+            Usage::InFolder => ShortageCause::BackupInFolder(repository),
+            Usage::Device => ShortageCause::DeviceBackup(repository),
+            _ => ShortageCause::Backup { repository, counts_devices: for_node >= at_limit },
+        };
+        Ok(SpaceNeed {
+            cause,
+            // The repository's own folder may be deleted while the need lasts.
+            folder: self.folder.0.parent().unwrap_or(&self.folder.0).to_owned(),
+            free_bytes: for_node.max(at_limit).saturating_add(length),
+            is_whole,
+            is_for_leader: false,
+        })
     }
 }
 
@@ -240,11 +253,11 @@ fn bytes_in(folder: &Path) -> u64 {
 
 impl RepositoryStorage for NodeFiles {
     fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()> {
-        if self.is_read_only {
+        if self.usage == Usage::ReadOnly {
             return Err(ErrorKind::ReadOnlyFilesystem.into());
         }
         self.written += length;
-        if !self.is_for_device {
+        if self.usage != Usage::Device {
             return self.folder.put(name, length, content);
         }
         let arriving = DEVICE_BYTES_ARRIVING.fetch_add(length, Ordering::Relaxed) + length;
@@ -283,18 +296,10 @@ impl RepositoryStore for NodeFiles {
     }
 
     fn room(&self, is_pruning: bool) -> io::Result<u64> {
-        let usable = free_space::left(self.open()?)?;
-        if is_pruning {
-            Ok(free_space::size(&self.folder.0)?.1)
-        } else if self.spares_disk {
-            let left =
-                free_space::left_until(&self.folder.0, OWN_DISK_PERCENT_MAX, self.ignored_bytes)?;
-            // Even beside the backups of devices, the node keeps its reserve.
-            let reserve = if self.ignored_bytes > 0 { self.spared()? } else { 0 };
-            Ok(left.min(usable.saturating_sub(reserve)))
-        } else {
-            Ok(usable.saturating_sub(self.spared()?))
-        }
+        self.open()?;
+        let (_, free) = free_space::size(&self.folder.0)?;
+        let (for_node, at_limit) = if is_pruning { (0, 0) } else { self.floors()? };
+        Ok(free.saturating_sub(for_node.max(at_limit)))
     }
 
     fn lock(&self, is_pruning: bool) -> io::Result<Option<File>> {
@@ -307,27 +312,30 @@ impl RepositoryStore for NodeFiles {
         Ok(Some(folder))
     }
 
-    fn try_to_free(&mut self, bytes: u64) -> bool {
-        self.logs.as_ref().is_some_and(|logs| logs.free_space(bytes.max(TASK_LOG_BYTES_KEPT)) > 0)
-    }
-
-    /// Asks the node to free disk space. The backup's total size is unknown, and the next attempt
-    /// stores everything again. So this asks for the node's reserve, plus all that this attempt has
-    /// written, plus `length`.
-    ///
-    /// A backup that spares the disk asks for nothing. If it is the first one, its files are
-    /// deleted here, because the cluster prunes only repositories that have a backup.
-    fn lacks_room(&mut self, length: u64) -> String {
-        if !self.spares_disk {
-            self.room.want(self.spared().unwrap_or(0) + self.written + length);
-            return DISK_IS_FULL.into();
+    /// Waits while the node deletes its caches and trims its logs. If that is not enough, asks for
+    /// old versions and backups too, and fails, because a repository in use cannot be pruned. The
+    /// backup's total size is unknown, and the next attempt stores everything again. So that request
+    /// includes all that this attempt has written.
+    fn make_room(&mut self, length: u64, is_whole: bool) -> io::Result<()> {
+        let need = self.need(length, is_whole)?;
+        let is_in_data_dir = !matches!(self.usage, Usage::InFolder | Usage::ReadOnly);
+        if is_in_data_dir && self.room.wait_for_cleaner(&need) {
+            return Ok(());
         }
+        let free_bytes = need.free_bytes.saturating_add(self.written);
+        self.room.want_for_backup(SpaceNeed { free_bytes, is_for_leader: true, ..need });
+        if !matches!(self.usage, Usage::OwnDisk | Usage::Device) {
+            return Err(io::Error::new(ErrorKind::StorageFull, DISK_IS_FULL));
+        }
+
+        // The cluster prunes only repositories that have a backup.
         if self.folder.list("snapshots").is_ok_and(|snapshots| snapshots.is_empty())
             && let Err(error) = fs::remove_dir_all(&self.folder.0)
         {
             log::warn!("cannot delete an unfinished backup: {error}");
         }
-        format!("it would fill the server's own disk beyond {OWN_DISK_PERCENT_MAX} %")
+        let reason = format!("it would fill the server's own disk beyond {OWN_DISK_PERCENT_MAX} %");
+        Err(io::Error::new(ErrorKind::StorageFull, reason))
     }
 }
 
@@ -430,6 +438,8 @@ fn answer(
             format!("deleting {name} is not allowed"),
         )),
         FileRequest::FreeBytes => send(answers, &FileAnswer::FreeBytes(files.room(is_pruning)?)),
+        FileRequest::MakeRoom(bytes) if files.room(false)? < bytes => files.make_room(bytes, true),
+        FileRequest::MakeRoom(_) => Ok(()),
         FileRequest::Data(_) => Err(io::Error::new(
             ErrorKind::InvalidData,
             "received backup data that belongs to no file",
@@ -467,14 +477,13 @@ fn send(answers: &Sender<Vec<u8>>, answer: &FileAnswer) -> io::Result<()> {
     answers.send_blocking(codec::encode(answer)).map_err(|_| ErrorKind::BrokenPipe.into())
 }
 
-/// Fails if `files` has no space for `length` more bytes, and then also asks the node to free some.
+/// Fails if `files` has no space for `length` more bytes, and cannot free it now.
 fn has_room(files: &mut dyn RepositoryStore, is_pruning: bool, length: u64) -> io::Result<()> {
-    while files.room(is_pruning)? < length {
-        if !files.try_to_free(length) {
-            return Err(io::Error::new(ErrorKind::StorageFull, files.lacks_room(length)));
-        }
+    match files.room(is_pruning)? < length {
+        false => Ok(()),
+        true if is_pruning => Err(io::Error::new(ErrorKind::StorageFull, DISK_IS_FULL)),
+        true => files.make_room(length, false),
     }
-    Ok(())
 }
 
 /// A reader for the content of a file, which arrives as `Data` messages after its `Put` request.
@@ -527,17 +536,42 @@ impl Read for Content<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_runner::task_logs::file::LogFile;
+    use std::thread;
+
+    fn open(folder: PathBuf, usage: Usage) -> NodeFiles {
+        NodeFiles::new(folder, 7, usage, Arc::default()).expect("the disk works")
+    }
+
+    /// Returns a length that fills the disk beyond 85 %.
+    fn too_much(folder: &Path) -> u64 {
+        let at_limit = free_space::free_at_percent(folder, 85).expect("the disk works");
+        free_space::size(folder).expect("the disk works").1.saturating_sub(at_limit) + 1
+    }
+
+    /// Runs `work` beside a disk cleaner that is asked once, and has nothing to delete.
+    fn with_cleaner<T>(files: &mut NodeFiles, work: impl FnOnce(&mut NodeFiles) -> T) -> T {
+        let room = files.room.clone();
+        let cleaner = thread::spawn(move || {
+            futures_lite::future::block_on(room.news());
+            let needs = room.needs_of_backups();
+            assert!(matches!(&needs[..], [need] if !need.is_for_leader), "{needs:?}");
+            room.end(&needs[0]);
+        });
+        let result = work(files);
+        cleaner.join().expect("the node is asked before the leader");
+        result
+    }
 
     #[test]
     fn a_backup_that_spares_the_disk_leaves_a_fifth_of_it_and_no_unfinished_first_backup() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let name = |kind: &str| format!("{kind}/{}", "ab".repeat(32));
         for (kind, stays) in [("index", false), ("snapshots", true)] {
-            let mut files = NodeFiles::sparing(folder.path().join(kind), None);
+            let mut files = open(folder.path().join(kind), Usage::OwnDisk);
             files.put(&name(kind), 1, &mut &b"x"[..]).expect("the disk works");
-            let length = free_space::left_until(folder.path(), 85, 0).expect("the disk works") + 1;
-            let error = has_room(&mut files, false, length).expect_err("85 % is too much");
+            let length = too_much(folder.path());
+            let result = with_cleaner(&mut files, |files| has_room(files, false, length));
+            let error = result.expect_err("85 % is too much");
             assert!(error.to_string().contains("beyond 80 %"), "{error}");
             assert_eq!(files.get(&name(kind), 0, 0).is_ok(), stays);
         }
@@ -547,12 +581,12 @@ mod tests {
     fn a_device_stays_below_the_limit_and_its_backups_do_not_count_against_the_servers() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let name = format!("snapshots/{}", "ab".repeat(32));
-        let mut device = NodeFiles::for_device(folder.path().join("1")).expect("the disk works");
-        let too_much = free_space::left_until(folder.path(), 85, 0).expect("the disk works") + 1;
-        let error = device.put(&name, too_much, &mut io::empty()).expect_err("85 % is too much");
-        assert_eq!(error.kind(), ErrorKind::StorageFull);
+        let mut device = open(folder.path().join("1"), Usage::Device);
+        let length = too_much(folder.path());
+        let result = with_cleaner(&mut device, |files| files.put(&name, length, &mut io::empty()));
+        assert_eq!(result.expect_err("85 % is too much").kind(), ErrorKind::StorageFull);
 
-        let ignored = || NodeFiles::sparing(folder.path().join("3"), None).ignored_bytes >> 20;
+        let ignored = || open(folder.path().join("3"), Usage::OwnDisk).ignored_bytes >> 20;
         let megabyte = vec![1; 1 << 20];
         let store = |number: &str| {
             let mut files = FolderStorage(folder.path().join(number));
@@ -560,23 +594,23 @@ mod tests {
         };
         store("2");
         assert_eq!(ignored(), 0, "that is a server's repository");
-        NodeFiles::for_device(folder.path().join("1")).expect("the disk works");
+        open(folder.path().join("1"), Usage::Device);
         store("1");
         assert_eq!(ignored(), 1);
     }
 
     #[test]
-    fn logs_are_trimmed_only_for_a_backup_that_does_not_fit() {
+    fn only_a_backup_that_does_not_fit_asks_for_room_and_first_asks_the_node() {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        let logs = Logs::new(folder.path().join("logs"));
-        let log = LogFile::in_folder(&logs.request_log("web").folder);
-        log.append("a line\n".repeat(1 << 20).as_bytes(), 1, None).expect("the disk works");
-        let mut files = NodeFiles::sparing(folder.path().to_owned(), Some(logs.clone()));
-
+        let mut files = open(folder.path().join("7"), Usage::OwnDisk);
         has_room(&mut files, false, 0).expect("nothing always fits");
-        assert!(logs.trimmable_bytes() > 0);
-        has_room(&mut files, false, u64::MAX / 2).expect_err("no disk is that large");
-        assert_eq!(logs.trimmable_bytes(), 0);
+        assert!(files.room.needs_of_backups().is_empty());
+
+        let result = with_cleaner(&mut files, |files| has_room(files, false, u64::MAX / 2));
+        result.expect_err("no disk is that large");
+        let needs = files.room.needs_of_backups();
+        let is_own = |need: &SpaceNeed| need.is_for_leader && need.cause.repository() == Some(7);
+        assert!(matches!(&needs[..], [need] if is_own(need)), "{needs:?}");
     }
 
     #[test]
@@ -604,7 +638,7 @@ mod tests {
             to_keeper.try_send(codec::encode(&FromChild::Request(ask))).expect("it is unbounded");
         }
         drop(to_keeper);
-        serve(&mut NodeFiles::new(folder.path().join("7"), Arc::default()), false, &asks, &answers);
+        serve(&mut open(folder.path().join("7"), Usage::InDataDir), false, &asks, &answers);
         drop(answers);
         let mut got = Vec::new();
         let mut others = Vec::new();

@@ -1,5 +1,6 @@
 //! The hidden command `discod __prune`, which deletes old backups from a repository. Standard input
-//! is a socket over which it reaches the repository's files.
+//! is a socket over which it reaches the repository's files. `discod __measure` only finds out how
+//! much that would free, and sends the result on descriptor 3.
 //!
 //! The leader runs it, without privileges. The node that holds a volume may only add files to the
 //! repository, so that an attacker on that node cannot delete the backups.
@@ -7,6 +8,7 @@
 use disco_copies::{Error, ExpiredSnapshots, RepositorySecret};
 use disco_model::{
     base::error_chain::with_causes,
+    cluster::disk_space::RepositorySize,
     projects::secret::SecretValue,
     volumes::copies::{BackupOutcome, Retention},
 };
@@ -34,6 +36,30 @@ fn expired_snapshots(retention: &Retention) -> ExpiredSnapshots<'_> {
 /// Runs the child process that prunes a backup repository. It receives the repository's key and the
 /// rules for which snapshots to delete, deletes them, and sends the outcome back to the leader.
 pub(crate) fn main() -> ExitCode {
+    serve(|files, secret, expired| {
+        // Pruning rewrites partly used pack files, and the free space limits how many at a time.
+        let free_bytes = |files: &mut RemoteRepository| files.free_bytes().unwrap_or(0);
+        disco_copies::prune(files, secret, expired, free_bytes).map(drop)
+    })
+}
+
+/// Runs the child process that measures a pruning. It gets the same instructions as [`main`].
+pub(crate) fn measure() -> ExitCode {
+    let Some(mut daemon) = syscall::take_descriptor_3().map(UnixStream::from) else {
+        return ExitCode::FAILURE;
+    };
+    serve(|files, secret, expired| {
+        let (deletable, total) = disco_copies::measure_pruning(files, secret, expired)?;
+        // The daemon takes a missing result for a failure.
+        let _ = send(&mut daemon, &RepositorySize { deletable, total });
+        Ok(())
+    })
+}
+
+/// Receives the leader's instructions, runs `work` with them, and sends its outcome.
+fn serve(
+    work: impl FnOnce(&mut RemoteRepository, &RepositorySecret, ExpiredSnapshots) -> Result<(), Error>,
+) -> ExitCode {
     syscall::tune_memory();
     let _ = (syscall::lower_priority(NICE), syscall::set_oom_score(OOM_SCORE));
 
@@ -49,12 +75,9 @@ pub(crate) fn main() -> ExitCode {
 
     let reports_progress = false;
     let mut files = RemoteRepository::new(stream, reports_progress);
-    let expired = expired_snapshots(&retention);
-    // Pruning rewrites partly used pack files, and the free space limits how many at a time.
-    let free_bytes = |files: &mut RemoteRepository| files.free_bytes().unwrap_or(0);
     // Backups and restores use the same outcome type. `Ready` means success.
-    let outcome = match disco_copies::prune(&mut files, &secret, expired, free_bytes) {
-        Ok(_) => BackupOutcome::Ready,
+    let outcome = match work(&mut files, &secret, expired_snapshots(&retention)) {
+        Ok(()) => BackupOutcome::Ready,
         Err(error @ Error::Damaged { .. }) => {
             // `is_filled` matters only for restores.
             BackupOutcome::Damaged { reason: with_causes(&error), is_filled: false }

@@ -308,6 +308,26 @@ impl BlobStore {
         self.record(digest).filter(|record| record.files().all(|blob| self.has(blob)))
     }
 
+    /// Returns the stored images whose digests have these `fingerprints`.
+    pub(super) fn images_with_fingerprints(&self, fingerprints: &[u64]) -> Vec<Digest> {
+        let records = fs::read_dir(&self.records).into_iter().flatten().flatten();
+        let digests = records.filter_map(|entry| {
+            format!("sha256:{}", entry.file_name().to_str()?).parse::<Digest>().ok()
+        });
+        digests.filter(|digest| fingerprints.contains(&codec::fingerprint_of(digest))).collect()
+    }
+
+    /// Returns the size of the blobs that none of `images` needs. Unfinished blobs do not count.
+    pub(super) fn bytes_outside(&self, images: &[Digest]) -> u64 {
+        let records = Vec::from_iter(images.iter().filter_map(|image| self.record(image)));
+        let needed =
+            records.iter().flat_map(ImageRecord::files).map(|blob| self.path(&blob.digest));
+        let needed = BTreeSet::from_iter(needed);
+        let blobs = fs::read_dir(&self.blobs).into_iter().flatten().flatten().map(|it| it.path());
+        let unneeded = blobs.filter(|path| path.extension().is_none() && !needed.contains(path));
+        unneeded.filter_map(|path| Some(path.metadata().ok()?.len())).sum()
+    }
+
     /// Deletes all records, blobs and proofs, except those that `images` need and those that have
     /// arrived since `new_since`.
     ///

@@ -583,8 +583,12 @@ impl Job {
                 Ok(Some(LayerAnswer::Unpacked)) => self.daemon.add_progress(blob.bytes),
                 Ok(Some(LayerAnswer::Full { reason })) => {
                     // A failed check has a side effect: it asks the daemon to free disk space. The
-                    // next attempt can then succeed.
-                    let _ = self.store.check_space(UNPACKED_SIZE_FACTOR * blob.bytes);
+                    // next attempt can then succeed. Nothing is deleted for an amount that is out of
+                    // reach, so fall back to a lower estimate.
+                    let estimate = UNPACKED_SIZE_FACTOR * blob.bytes;
+                    if self.store.check_space(estimate).is_err() {
+                        let _ = self.store.check_space(estimate / 2);
+                    }
                     return Err(format!("cannot unpack the layer {}: {reason}", blob.digest).into());
                 }
                 Ok(Some(LayerAnswer::Refused(reason))) => {

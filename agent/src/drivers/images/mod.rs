@@ -541,6 +541,35 @@ impl Images {
         ask(runner, delete_other_layers).await.map(drop)
     }
 
+    /// Returns the stored images whose digests have these `fingerprints`.
+    #[allow(clippy::disallowed_methods, reason = "calls the store on a helper thread")]
+    pub(crate) async fn with_fingerprints(&self, fingerprints: Vec<u64>) -> Vec<Digest> {
+        let store = self.store.clone();
+        helpers::unblock(move || store.images_with_fingerprints(&fingerprints)).await
+    }
+
+    /// Returns how many bytes of the store [`Images::keep`] would delete for room, if it had to keep
+    /// the `needed` images, and if the `spare` ones were no longer pushed.
+    #[allow(clippy::disallowed_methods, reason = "calls the store on a helper thread")]
+    pub(crate) async fn unneeded_bytes(&self, needed: Vec<Digest>, spare: &[Digest]) -> u64 {
+        let mut pushed = self.pushed.digests();
+        pushed.retain(|digest| !spare.contains(digest));
+        let retained = [needed, self.in_transfer(), pushed, self.pinned()].concat();
+        let store = self.store.clone();
+        helpers::unblock(move || store.bytes_outside(&retained)).await
+    }
+
+    /// Returns the digests under which the runner has the layers of `images`, and of the images that
+    /// are being fetched.
+    pub(crate) async fn layers_in_use(&self, mut images: Vec<Digest>) -> Vec<Digest> {
+        images.extend(self.in_transfer());
+        let store = self.store.clone();
+        helpers::unblock(move || unpacking::unpacked_layers(&store, &images))
+            .await
+            .into_iter()
+            .collect()
+    }
+
     /// Returns the modification time from which on a cleanup must spare a file, even if no needed
     /// image refers to it. A routine cleanup spares all recent files. When disk space is short,
     /// only the files of downloads and imports that are still going on are spared.

@@ -236,6 +236,14 @@ impl RunnerHandle {
         self.is_service || disco_os::helpers::unblock(move || folder.exists()).await
     }
 
+    /// Asks the runner for the size of its idle build caches, and of its layers outside of `keep`.
+    pub(super) async fn cache_bytes(
+        &self,
+        keep: Vec<disco_model::base::digest::Digest>,
+    ) -> io::Result<u64> {
+        ask(&self.wake().await?, &Request::MeasureCaches { cluster: self.node.cluster, keep }).await
+    }
+
     pub(crate) async fn clean_build_cache(
         &self,
         order: CacheCleanup,

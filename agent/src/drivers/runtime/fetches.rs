@@ -387,13 +387,31 @@ impl Fetches {
         self.image_usage().leaving_uploads = None;
     }
 
-    /// Frees disk space by deleting the images that no task needs now, even recently used ones.
-    /// Keeps pushed images and those for a rollback. Does nothing until all tasks of this node are
-    /// known.
-    pub(crate) async fn make_room(&self) {
-        if self.knows_tasks.load(Ordering::Relaxed) {
-            self.clean_up(CleanUp::ForRoom).await;
+    /// Replaces `NodeOrders::held_images`.
+    pub(crate) fn hold(&self, fingerprints: Vec<u64>) {
+        self.image_usage().held = Some(fingerprints);
+    }
+
+    /// Returns the images that tasks need now, and those that must stay without a task: the held
+    /// ones, and the previous image of each task's service, for a rollback. Returns `None` while
+    /// these are not all known, or if the node must keep all images.
+    pub(super) async fn needed_images(&self) -> Option<(Vec<Digest>, Vec<Digest>)> {
+        if !self.knows_tasks.load(Ordering::Relaxed)
+            || self.is_cleanup_disabled.load(Ordering::Relaxed)
+        {
+            return None;
         }
+        let held = self.image_usage().held.clone()?;
+        let mut without_task = self.images.with_fingerprints(held).await;
+        let used = self.image_usage();
+        without_task.extend(used.earlier.values());
+        Some((used.needed_now().collect(), without_task))
+    }
+
+    /// Frees disk space by deleting the images that no task needs now, even recently used ones.
+    /// Keeps pushed and held images, and those for a rollback. Returns whether nothing else is left.
+    pub(super) async fn make_room(&self) -> bool {
+        self.clean_up(CleanUp::ForRoom).await
     }
 
     /// Turns off the cleanup of images. Call this if the node's Raft store is damaged: the node
@@ -402,41 +420,30 @@ impl Fetches {
         self.is_cleanup_disabled.store(true, Ordering::Relaxed);
     }
 
-    /// Deletes the images and unpacked layers that are no longer needed. Keeps those of the tasks, and
-    /// also the previous image of each task's service, for a rollback. `kind` says whether this is
-    /// the routine cleanup or the disk needs space.
-    async fn clean_up(&self, kind: CleanUp) {
-        // Cleanup is off on a node that has lost its Raft store. Such a node does not know which
-        // images users have uploaded, and may have their only copies.
-        if self.is_cleanup_disabled.load(Ordering::Relaxed) {
-            return;
-        }
+    /// Deletes the images and unpacked layers that are no longer needed. `kind` says whether this is
+    /// the routine cleanup or the disk needs space. Returns false if it could not look at them all.
+    async fn clean_up(&self, kind: CleanUp) -> bool {
         // Only the runner can delete unpacked layers, and it may have exited for lack of tasks.
         // `connect` starts it again if necessary.
-        let runner = if self.may_have_layers().await {
+        let may_have_layers = self.may_have_layers().await;
+        let runner = if may_have_layers {
             connect(&self.runner_location, self.node.node).await.ok()
         } else {
             None
         };
         let socket = self.runner_location.socket();
+
         let _cleaning = self.cleaning.lock().await;
-        let needed_images = match kind {
-            CleanUp::Routine => self.image_usage().take_recent(),
-            CleanUp::ForRoom => self.image_usage().needed_now().collect(),
-        };
-        let rollback_images = self.image_usage().earlier.values().copied().collect();
-        if let Err(error) = self
-            .images
-            .keep(
-                needed_images,
-                rollback_images,
-                kind,
-                runner.is_some().then_some(socket.as_path()),
-            )
-            .await
-        {
+        let Some((mut used, without_task)) = self.needed_images().await else { return false };
+        if kind == CleanUp::Routine {
+            used.extend(self.image_usage().take_recent());
+        }
+        let socket = runner.is_some().then_some(socket.as_path());
+        // A file that cannot be deleted will not go later either.
+        if let Err(error) = self.images.keep(used, without_task, kind, socket).await {
             log::warn!("cannot delete images that no task uses: {error}");
         }
+        runner.is_some() || !may_have_layers
     }
 
     /// Whether the runner may have unpacked layers to clean up. Always true if the service manager
@@ -484,6 +491,8 @@ struct Used {
     leaving_uploads: Option<Vec<Digest>>,
     /// For each task, the image of its service's previous version, which is kept for a rollback.
     earlier: BTreeMap<TaskNumber, Digest>,
+    /// See `NodeOrders::held_images`. `None`: the node has no orders yet.
+    held: Option<Vec<u64>>,
     /// All images that tasks have needed since the last clean-up.
     recent: BTreeSet<Digest>,
 }

@@ -1,6 +1,7 @@
 //! `TaskRuntime` is the daemon's interface to the runner, the separate process that runs this
 //! node's tasks. It forwards calls such as "start this task", and reports the state of the tasks.
 
+mod caches;
 mod client;
 mod connect;
 pub mod exec;
@@ -9,6 +10,7 @@ pub mod renew;
 pub(crate) mod residents;
 mod upload_usage;
 
+pub use caches::Caches;
 pub(crate) use fetches::Fetches;
 
 use self::{client::Client, exec::RunnerHandle};
@@ -24,6 +26,7 @@ use std::{
     io::{self},
     path::PathBuf,
     sync::Arc,
+    time::Instant,
 };
 
 /// The callback through which the runtime reports events, as `Input` values, to the node's logic.
@@ -36,6 +39,7 @@ pub struct TaskRuntime {
     pub logs: Arc<Logs>,
     pub runner: Arc<RunnerHandle>,
     pub images: Arc<Images>,
+    pub caches: Arc<Caches>,
     pub(crate) fetches: Arc<Fetches>,
 }
 
@@ -108,7 +112,13 @@ impl TaskRuntime {
         // hosts that network's virtual switch, and must then run even without tasks.
         let (needs_switch, needs_switch_receiver) = async_channel::bounded(1);
         spawner.0.spawn(client.run(call_receiver, needs_switch_receiver)).detach();
-        Ok(TaskRuntime { calls, needs_switch, logs, runner, images, fetches })
+        let caches = Arc::new(Caches {
+            fetches: fetches.clone(),
+            images: images.clone(),
+            runner: runner.clone(),
+            started: Instant::now(),
+        });
+        Ok(TaskRuntime { calls, needs_switch, logs, runner, images, caches, fetches })
     }
 
     /// Sets whether this node is part of a container network. While it is, the runner is kept

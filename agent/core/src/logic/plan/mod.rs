@@ -53,11 +53,10 @@ pub use services::{
     conditions::conditions,
     rollout::{UnplacedReplicas, unplaced},
 };
-pub use volumes::{backup_problems::notes as backup_notes, disks::DISK_SLOW_MS};
-pub(crate) use volumes::{
-    backup_schedule::period_begin, disk_space::next_step as next_room_step,
-    mirrors::report as mirrors,
+pub use volumes::{
+    backup_problems::notes as backup_notes, disk_space::may_get_room, disks::DISK_SLOW_MS,
 };
+pub(crate) use volumes::{backup_schedule::period_begin, mirrors::report as mirrors};
 
 use super::{
     clock::ClusterClock,
@@ -177,6 +176,11 @@ pub enum PlannedCall {
     /// Deletes old backups from the repository with this number, or moves that repository.
     Prune(u64),
     StopPruning(u64),
+    /// Finds out how much these prunings would free. Each has the number of its repository.
+    MeasureBackups(
+        disco_model::cluster::disk_space::MeasurementId,
+        Vec<(u64, disco_model::volumes::copies::Retention)>,
+    ),
     /// Asks a node what it has at these paths.
     InspectPaths {
         node: NodeId,
@@ -230,6 +234,7 @@ impl PlannedCall {
             }
             PlannedCall::InspectPaths { node, .. } => CallKey::InspectPaths(*node),
             PlannedCall::MeasureFolder { .. } => CallKey::MeasureFolder,
+            PlannedCall::MeasureBackups(..) => CallKey::MeasureBackups,
             PlannedCall::Disk(key, _) => *key,
             PlannedCall::OrderDisk(_, order) => CallKey::Disk(order.number, order.generation),
             PlannedCall::OrderMirror(node, order) => CallKey::Mirror(order.number, *node),

@@ -370,6 +370,7 @@ impl Replica {
             Input::Pruned { repository, round, outcome } => {
                 self.handle_pruned(repository, round, outcome)
             }
+            Input::BackupsMeasured { id, sizes } => self.handle_backups_measured(id, sizes),
             Input::FolderMeasured { path, sizes } => self.handle_folder_measured(&path, sizes),
             Input::PathsInspected { node, asked, found } => {
                 self.handle_paths_seen(node, asked, found)

@@ -58,11 +58,12 @@ pub(crate) use services::{
 pub use services::{task_table::TaskTable, users::ServiceUsers};
 pub use volumes::docker_moves::MovePhase;
 pub use volumes::update_copies::FROM_DOCKER_REGISTRY;
-pub use volumes::{disks::DiskVolume, records::Volumes};
 pub(crate) use volumes::{
+    disk_space::SpareBackups,
     failover::on_loss::LossRecovery,
     update_copies::{TurnBackup, UpdateBackupPlan},
 };
+pub use volumes::{disks::DiskVolume, records::Volumes};
 
 use crate::logic::levels;
 use disco_model::{

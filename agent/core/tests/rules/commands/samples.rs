@@ -224,6 +224,18 @@ pub fn values() -> Vec<(&'static str, Command)> {
     );
     let steps = values!(LateStep: Postpone(vec![NodeId(1)]), Suspend, Resume, Fail(NodeId(1), "exit code 1".into()), Turn(vec![NodeId(1)]));
     all.extend(steps.map(|(name, value)| (name, late_step(value))));
+    let cleanups = [
+        (
+            "DiskCleanupStep::VersionOf",
+            DiskCleanupStep::VersionOf { project: ProjectName::FIRST, number: 1 },
+        ),
+        (
+            "DiskCleanupStep::BackupsOf",
+            DiskCleanupStep::BackupsOf { repository: 3, times_ms: vec![1_000] },
+        ),
+        ("DiskCleanupStep::Repository", DiskCleanupStep::Repository(3)),
+    ];
+    all.extend(cleanups.map(|(name, step)| (name, Command::NodeRoom { node: NodeId(1), step })));
     let stages = values!(ImportStage: Running, Unfinished, Dismissed);
     all.extend(stages.map(|(name, value)| (name, importing(value))));
     all.push(("TaskNote::DataMissing", lacking_data()));

@@ -1,6 +1,7 @@
 //! Tests the backups of devices: where they go, when they are made, and what they may displace.
 
 use super::{placement::named, volumes::collector};
+use crate::volumes::retention::full_disk::{ask_for_all, ask_once, deploy, versions};
 use crate::{
     support::{
         cluster::{Cluster, copy},
@@ -19,10 +20,15 @@ use disco_core::logic::{
 };
 use disco_model::{
     base::{
+        codec::fingerprint_of,
+        digest::Digest,
         ids::NodeId,
         limits::{DEVICE_BACKUP_TURN_MS, DEVICE_BACKUP_WAIT_MS, DEVICE_BACKUPS_MAX},
     },
-    cluster::condition::DiskCleanupStep,
+    cluster::{
+        condition::{DiskCleanupStep, NodeCondition},
+        disk_space::{Shortage, ShortageCause, ShortageReport},
+    },
     command::Command,
     services::{service::ServiceSpec, service_record::Rollout, task::TaskNumber},
     volumes::{
@@ -307,7 +313,9 @@ fn a_device_that_fills_the_disk_loses_only_its_own_backups_of_over_a_week_ago() 
     cluster.run("db", with("a", &["data"]));
     (0..10).for_each(|_| _ = night(&mut cluster));
     let (number, _) = repository(&cluster, "buffer@shop2");
-    (0..50).for_each(|_| fail(&mut cluster, number, true));
+    change(&mut cluster, Copy { name: "buffer@shop2".into(), node: None, is_automatic: true });
+    ask_for_all(&mut cluster, NodeId(1), ShortageCause::DeviceBackup(number));
+    fail(&mut cluster, number, true);
     let counts = ["buffer@shop2", "buffer@shop3", "data"].map(|name| listed(&cluster, name).len());
     assert_eq!(counts, [7, 10, 10]);
 }
@@ -324,6 +332,48 @@ fn a_full_server_deletes_the_backups_of_devices_first_but_not_the_last_of_an_abs
         ["buffer@shop2", "buffer@shop3", "data"].map(|name| listed(&cluster, name).len())
     });
     assert_eq!(counts, [[2, 2, 3], [1, 1, 3], [0, 1, 3], [0, 1, 2]]);
+}
+
+#[test]
+fn the_plan_lets_the_backups_of_devices_yield_first() {
+    let mut cluster = fleet(2);
+    cluster.run("db", with("a", &["data"]));
+    (0..3).for_each(|_| _ = night(&mut cluster));
+    ask_once(&mut cluster, NodeId(1), 1, ShortageCause::FullDisk);
+    let counts = ["buffer@shop2", "buffer@shop3", "data"].map(|name| listed(&cluster, name).len());
+    assert_eq!(counts, [2, 2, 3]);
+}
+
+#[test]
+fn a_full_server_keeps_the_version_that_an_absent_device_runs_and_a_device_holds_its_way_back() {
+    let digest = |number: u8| Digest::new([100 + number; 32]);
+    let mut cluster = Cluster::with_devices(2);
+    for number in 1..=6 {
+        let mut spec = collector("a");
+        let container = spec.container.as_mut().expect("it has an image");
+        container.mounts.clear();
+        container.image.digest = Some(digest(number));
+        deploy(&mut cluster, number, &[("collector", spec)]);
+        for _ in 0..5 {
+            cluster.settle();
+            cluster.advance(HOUR_MS);
+        }
+        if number == 2 {
+            cluster.mark_lost(3);
+        }
+    }
+    let held = cluster.state.held_images_of(NodeId(2));
+    let is_held = |number| held.contains(&fingerprint_of(&digest(number)));
+    assert_eq!([4, 5].map(is_held), [false, true]);
+
+    for round in 1..20 {
+        let shortages = vec![Shortage { cause: ShortageCause::FullDisk, bytes: 1 }];
+        let report =
+            NodeCondition::DiskShort(ShortageReport { round, shortages, version_bytes: 9 });
+        cluster.observed.conditions.set(NodeId(1), vec![report], cluster.now.mono);
+        cluster.plan();
+    }
+    assert_eq!(versions(&cluster), [2, 5, 6]);
 }
 
 #[test]

@@ -13,13 +13,14 @@ use crate::{
         copy_history::{change, copy_of, listed},
         placement::with,
         places::to,
+        retention::full_disk::ask_for_all,
         update_copies::{go_on, update},
     },
 };
 use disco_core::logic::{plan::PlannedCall, state::CommandOutcome};
 use disco_model::{
     base::{ids::NodeId, limits::COPY_RATE},
-    cluster::{condition::DiskCleanupStep, node::NodeState},
+    cluster::{disk_space::ShortageCause, node::NodeState},
     command::Command,
     projects::{change::ProjectChange, project::ProjectName, script::Declaration},
     query::{Principal, WriteOp},
@@ -53,8 +54,7 @@ fn expects_data(cluster: &Cluster) -> bool {
 
 /// Deletes backups for as long as the node would find some when its disk is full.
 fn free_all_space(cluster: &mut Cluster) {
-    let step = Command::NodeRoom { node: NodeId(1), step: DiskCleanupStep::Backups };
-    while cluster.apply(step.clone()) == CommandOutcome::Done {}
+    ask_for_all(cluster, NodeId(1), ShortageCause::FullDisk);
 }
 
 fn ask_for_backup(cluster: &mut Cluster, name: &str) {
@@ -165,11 +165,26 @@ fn a_full_own_disk_is_a_note_and_costs_the_oldest_scheduled_backups() {
     for _ in 0..3 {
         cluster.advance(DAY_MS);
         cluster.plan();
+        let cause = ShortageCause::Backup { repository: 2, counts_devices: false };
+        ask_for_all(&mut cluster, NodeId(1), cause);
         fail(&mut cluster, 2, true);
         assert_eq!((cluster.plan(), cluster.problems()), (vec![], vec![]));
         assert_eq!(cluster.notes()[0], "volume data was not backed up: no luck");
     }
     assert_eq!(listed(&cluster, "data"), [manual, newest]);
+}
+
+#[test]
+fn the_failure_of_a_backup_deletes_older_ones_only_until_the_upgrade_is_finished() {
+    for (level, left) in [(14, 2), (15, 3)] {
+        let mut cluster = single_server();
+        cluster.state.feature_level = Some(level);
+        (0..3).for_each(|_| night(&mut cluster, 5));
+        cluster.advance(DAY_MS);
+        cluster.plan();
+        fail(&mut cluster, 2, true);
+        assert_eq!(listed(&cluster, "data").len(), left);
+    }
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests copies on the volume's own node, and the move of a repository to another node.
 
+use super::retention::full_disk::ask_once;
 use crate::{
     support::cluster::Cluster,
     volumes::{
@@ -11,6 +12,7 @@ use crate::{
 use disco_core::logic::{plan::PlannedCall, state::CommandOutcome};
 use disco_model::{
     base::ids::NodeId,
+    cluster::disk_space::ShortageCause,
     command::Command,
     volumes::{
         backup_options::BackupOptions,
@@ -52,6 +54,7 @@ fn a_folder_gets_the_nightly_copies_and_a_failure_there_is_a_problem_at_once() {
     );
     let before = places(&cluster)[0].1;
     ask_for_backup(&mut cluster);
+    ask_once(&mut cluster, NodeId(1), 1, ShortageCause::BackupInFolder(2));
     fail(&mut cluster, 2, true);
     assert!(cluster.problems()[0].ends_with("no luck"), "{:?}", cluster.problems());
     assert_eq!(places(&cluster)[0].1, before - 1, "a full disk loses its oldest backup");

@@ -198,6 +198,10 @@ impl World {
                 };
                 self.later((1, 3_000), Event::Tell { host, life: Some(life), input });
             }
+            Effect::MeasureBackups { id, .. } => {
+                let input = Input::BackupsMeasured { id, sizes: Default::default() };
+                self.later((1, 3_000), Event::Tell { host, life: Some(life), input });
+            }
             Effect::Transfer(order) => {
                 let input =
                     Input::Transferred { from: order.from.0, to: order.to.0, problem: None };
@@ -262,7 +266,7 @@ impl World {
             Effect::Measure { id, nodes } => self.measure(host, life, id, nodes),
             Effect::SetDns { .. } => panic!("no simulated cluster sets DNS records"),
             // The simulated nodes have no files.
-            Effect::Images(_) | Effect::Prefetch(_) => {}
+            Effect::Images(_) | Effect::HoldImages(_) | Effect::Prefetch(_) => {}
             Effect::Ingress(table) => self.ingress_ordered(host, &table),
             Effect::AwaitRelease(task) => self.await_release(host, life, task),
             // Simulated tasks have no output.

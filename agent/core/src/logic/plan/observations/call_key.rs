@@ -28,6 +28,8 @@ pub enum CallKey {
     CopyVolume(u64),
     /// By the repository's number.
     Prune(u64),
+    /// For one node at a time.
+    MeasureBackups,
     InspectPaths(NodeId),
     /// One folder at a time.
     MeasureFolder,
@@ -69,6 +71,7 @@ impl CallKey {
             // These keys name no particular object.
             CallKey::ListMachines
             | CallKey::Measure
+            | CallKey::MeasureBackups
             | CallKey::MeasureFolder
             | CallKey::AttachAddress
             | CallKey::Certificate
@@ -105,7 +108,7 @@ impl CallKey {
 
     /// How long the leader waits for an answer before it may repeat this call.
     pub(super) fn forgotten_after_ms(self) -> u64 {
-        if matches!(self, CallKey::CopyVolume(_) | CallKey::Prune(_)) {
+        if matches!(self, CallKey::CopyVolume(_) | CallKey::Prune(_) | CallKey::MeasureBackups) {
             COPY_MS_MAX
         } else {
             CALL_FORGOTTEN_AFTER_MS

@@ -21,10 +21,7 @@ use super::{
         crash_loops::CrashLoops, failed_starts::FailedStarts, progress_clocks::ProgressClocks,
         rebalance::NodeStability, unconfirmed_tasks::UnconfirmedTasks,
     },
-    volumes::{
-        disk_space::{self, DiskCleanupSteps},
-        host_paths::HostPaths,
-    },
+    volumes::{disk_space::DiskCleanups, host_paths::HostPaths},
 };
 use crate::logic::{
     plan::{
@@ -167,7 +164,7 @@ pub struct LeaderObservations {
     pub unconfirmed: UnconfirmedTasks,
     pub host_paths: HostPaths,
     pub(super) stability: NodeStability,
-    pub(super) disk_cleanup: DiskCleanupSteps,
+    pub disk_cleanups: DiskCleanups,
     /// The error of the last attempt to prune each repository.
     pub(super) prune_failures: BTreeMap<u64, String>,
     /// When this leader last proposed to record its running time, by which the trash expires
@@ -536,7 +533,7 @@ impl LeaderObservations {
         self.failed_starts.watch(state, now);
         self.stability.watch(state, |node| self.conditions.is_broken(node), now);
         self.forget_obsolete_prune_failures(state);
-        self.watch_disk_cleanup(state);
+        self.disk_cleanups.watch(state, |node| self.conditions.of(node), now);
     }
 
     /// Forgets the errors of backup repositories that no longer wait to be pruned.
@@ -546,38 +543,14 @@ impl LeaderObservations {
         });
     }
 
-    /// Tracks the cleanup of nodes whose disk is nearly full. The leader deletes data there in
-    /// steps. Before the next step, it waits until the deletion has finished and the node has
-    /// measured its disk again.
-    fn watch_disk_cleanup(&mut self, state: &State) {
-        let is_still_deleting = |node| {
-            state.repositories().any(|(_, repository)| {
-                // A backup folder that the user has chosen is not the node's own storage.
-                let is_on_node = repository.node() == Some(node) && !repository.is_in_folder();
-                is_on_node && (repository.is_obsolete || repository.pruning.is_some())
-            })
-        };
-        let measurement_count =
-            |node| disk_space::measurement_count_if_space_requested(self.conditions.of(node));
-        self.disk_cleanup.watch(state, measurement_count, is_still_deleting);
-    }
-
     /// Notes that this leader has proposed `command` to the Raft log. Some commands need such a
     /// note, so that the leader does not propose the same thing again.
     pub fn proposed(&mut self, command: &Command, now: u64) {
         match command {
             // A node's disk is nearly full, and this command frees space by deleting an old version
             // or backups.
-            Command::NodeRoom {
-                node,
-                step: DiskCleanupStep::Version | DiskCleanupStep::Backups,
-            } => {
-                // Delete nothing more until the node has measured its free space again. The node
-                // numbers its measurements, so remember the number of the latest one.
-                let measurement_number =
-                    disk_space::measurement_count_if_space_requested(self.conditions.of(*node))
-                        .unwrap_or(0);
-                self.disk_cleanup.taken(*node, measurement_number);
+            Command::NodeRoom { node, step } if !matches!(step, DiskCleanupStep::Freed(_)) => {
+                self.disk_cleanups.taken(*node, self.conditions.of(*node));
             }
             // A removed volume stays in the trash for a while. Wall clocks may be wrong, so the
             // leader measures that time itself, and logs `Waited` for every 30 minutes that pass.

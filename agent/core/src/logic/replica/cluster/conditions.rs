@@ -80,7 +80,7 @@ impl Replica {
                         step: DiskCleanupStep::Freed(*bytes),
                     });
                 }
-                NodeCondition::SpaceNeeded(_) => self.plan_soon(),
+                NodeCondition::SpaceNeeded(_) | NodeCondition::DiskShort(_) => self.plan_soon(),
                 _ => {}
             }
         }

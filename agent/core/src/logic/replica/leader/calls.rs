@@ -207,6 +207,7 @@ impl Replica {
             }
             PlannedCall::BackUpTogether(parts) => self.copy_volumes(parts),
             PlannedCall::Prune(repository) => self.prune(*repository).unwrap_or_default(),
+            PlannedCall::MeasureBackups(id, retentions) => self.measure_backups(*id, retentions),
             PlannedCall::StopPruning(_) => {
                 leading.observed.end_call(key);
                 self.outbox.push(Effect::StopPruning);

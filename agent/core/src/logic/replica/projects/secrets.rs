@@ -37,12 +37,14 @@ impl Replica {
             })
             .collect();
         add_deploy_task_configs(&mut tasks, &mut secrets, &self.state, &self.config);
+        let held_images = self.state.held_images_of(node);
         NodeOrders {
             index: self.applied.index(),
             tasks,
             secrets,
             next_images,
             upcoming_images: self.upcoming_images(node),
+            held_images: (!held_images.is_empty()).then(|| held_images.into_iter().collect()),
             shutdown: self.state.shutdown_order(node),
             release: self.state.release_number_for(node),
             ..NodeOrders::default()

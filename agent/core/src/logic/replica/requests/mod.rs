@@ -184,6 +184,7 @@ impl Replica {
             (Request::ProjectFingerprints, Principal::Admin) => {
                 self.handle_project_fingerprints(ticket)
             }
+            (Request::SpareImages, Principal::Admin) => self.handle_spare_images(ticket),
             (Request::MovedStacks, Principal::Admin) => self.handle_moved_stacks(ticket),
             (Request::ProgramStock, Principal::Admin) => self.handle_program_stock(ticket),
             (Request::DeviceProgram { report, server_program }, Principal::Node(node)) => {

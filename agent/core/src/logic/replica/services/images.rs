@@ -30,6 +30,8 @@ pub(in crate::logic::replica) struct NodeImages {
     kept: Vec<Image>,
     /// The images that the driver was asked to fetch in advance.
     upcoming: Vec<Image>,
+    /// The list that was last sent in `Effect::HoldImages`.
+    held: Option<Vec<u64>>,
     /// See `Input::ImagesAwaited`.
     pub(in crate::logic::replica) are_awaited: bool,
 }
@@ -81,6 +83,14 @@ impl NodeImages {
         }
     }
 
+    /// Sends the image driver `NodeOrders::held_images`, unless the list is the same as last time.
+    pub(super) fn hold(&mut self, images: &[u64], outbox: &mut Outbox) {
+        if self.held.as_deref() != Some(images) {
+            self.held = Some(images.to_vec());
+            outbox.push(Effect::HoldImages(images.to_vec()));
+        }
+    }
+
     /// Sends the image driver the list of images that this node must keep, if the list changed. On
     /// a worker, the list is empty.
     pub(super) fn refresh(&mut self, state: &State, seat: &LocalRaft, outbox: &mut Outbox) {
@@ -125,6 +135,11 @@ impl Replica {
         let needed = state.images_of_device(device).filter(|(_, it)| it.digest == Some(digest));
         let images = needed.map(describe).collect();
         self.outbox.reply(ticket, Answer::DeviceImages(images));
+    }
+
+    pub(in crate::logic::replica) fn handle_spare_images(&mut self, ticket: RequestTicket) {
+        let images = if self.raft.is_member() { self.state.spare_images() } else { Vec::new() };
+        self.outbox.reply(ticket, Answer::SpareImages(images));
     }
 
     pub(in crate::logic::replica) fn handle_device_architectures(&mut self, ticket: RequestTicket) {

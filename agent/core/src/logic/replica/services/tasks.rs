@@ -414,6 +414,7 @@ impl NodeTasks {
     /// Stores the orders if they have changed, and carries them out.
     fn follow(&mut self, mut orders: NodeOrders, outbox: &mut Outbox) {
         self.images.prefetch(orders.upcoming_images.take().unwrap_or_default(), outbox);
+        self.images.hold(orders.held_images.as_deref().unwrap_or_default(), outbox);
         self.saved.save(&orders, outbox);
         self.supervisor.set_unsaved(self.saved.unsaved_tasks());
         self.supervisor.set_trusted(true);

@@ -5,10 +5,11 @@ use super::copies::repository_secret;
 use crate::logic::{plan::CallKey, replica::Replica, state::bounded};
 use disco_model::{
     base::limits::EVENT_TEXT_BYTES_MAX,
+    cluster::disk_space::{MeasurementId, RepositorySizes},
     command::Command,
     io::Effect,
     volumes::{
-        copies::{PruneError, PruneOrder, TransferOrder},
+        copies::{PruneError, PruneOrder, Retention, TransferOrder},
         volume::VolumeChange,
     },
 };
@@ -44,6 +45,41 @@ impl Replica {
             }
         }
         Some(())
+    }
+
+    /// Starts to measure how much these prunings would free. Each has the number of its repository.
+    pub(in crate::logic::replica) fn measure_backups(
+        &mut self,
+        id: MeasurementId,
+        retentions: &[(u64, Retention)],
+    ) {
+        let order = |(repository, retention): &(u64, Retention)| {
+            Some(PruneOrder {
+                repository: *repository,
+                round: 0,
+                storage: self.repository_access(*repository)?.ok()?,
+                secret: repository_secret(*repository, &self.state, &self.config)?,
+                retention: retention.clone(),
+            })
+        };
+        let orders = retentions.iter().filter_map(order).collect();
+        let Some(leading) = &mut self.leading else { return };
+        leading.observed.begin(CallKey::MeasureBackups, self.now.mono);
+        self.outbox.push(Effect::MeasureBackups { id, orders });
+    }
+
+    /// Records the result of `measure_backups`, if this leader is waiting for one.
+    pub(in crate::logic::replica) fn handle_backups_measured(
+        &mut self,
+        id: MeasurementId,
+        sizes: RepositorySizes,
+    ) {
+        if let Some(leading) = &mut self.leading
+            && leading.observed.end_call(CallKey::MeasureBackups)
+        {
+            leading.observed.disk_cleanups.measured(id, sizes, self.now.mono);
+            self.plan_soon();
+        }
     }
 
     /// Handles the end of copying the files of the backup repository `from` into the repository

@@ -253,6 +253,21 @@ impl State {
         repository: &Repository,
         only_unasked: bool,
     ) -> Vec<BackupRef> {
+        let mut deletable = self.deletable_for_space(number, repository, only_unasked);
+        // Delete only a fraction at a time. A damaged repository can only be deleted as a whole.
+        if repository.damaged_ms.is_none() {
+            deletable.truncate((repository.older_backups.len() / CLEANUP_STEP_DIVISOR).max(1));
+        }
+        deletable
+    }
+
+    /// Returns all backups that may be deleted from this repository to free space, oldest first.
+    pub(super) fn deletable_for_space(
+        &self,
+        number: u64,
+        repository: &Repository,
+        only_unasked: bool,
+    ) -> Vec<BackupRef> {
         let mut deletable = self.deletable_backups(number, repository);
         deletable.retain(|backup| !only_unasked || backup.is_unasked.is_some());
 
@@ -264,16 +279,9 @@ impl State {
         }
 
         // A damaged repository can only be deleted as a whole.
-        if repository.damaged_ms.is_some() {
-            return if includes_all_backups(&deletable, repository) {
-                deletable
-            } else {
-                Vec::new()
-            };
+        if repository.damaged_ms.is_some() && !includes_all_backups(&deletable, repository) {
+            return Vec::new();
         }
-
-        // Delete only a fraction at a time.
-        deletable.truncate((repository.older_backups.len() / CLEANUP_STEP_DIVISOR).max(1));
         deletable
     }
 
@@ -282,18 +290,21 @@ impl State {
     /// Such backups must not take the space that tasks need. The exception is the last backup of
     /// data that the volume has lost.
     pub(crate) fn expendable_repository(&self, node: NodeId) -> Option<u64> {
-        let is_expendable = |(number, repository): &(u64, &Repository)| {
-            let volume = self.volume_by_number(repository.volume);
-            repository.location == RepositoryLocation::Node(node)
-                && volume.is_none_or(|(_, volume)| volume.node == node)
-                && repository.unscheduled_bytes == Some(0)
-                && repository.last_before_data_loss.is_none()
-                && !repository.is_due
-                && !self.must_stay_untouched(*number, repository)
-        };
+        let expendable =
+            self.repositories().filter(|(number, it)| self.is_expendable(node, *number, it));
         let bytes = |repository: &Repository| repository.newest.as_ref().map(|it| it.bytes);
-        let largest = self.repositories().filter(is_expendable).max_by_key(|(_, it)| bytes(it));
-        largest.map(|(number, _)| number)
+        expendable.max_by_key(|(_, it)| bytes(it)).map(|(number, _)| number)
+    }
+
+    /// See [`State::expendable_repository`].
+    pub(super) fn is_expendable(&self, node: NodeId, number: u64, repository: &Repository) -> bool {
+        let volume = self.volume_by_number(repository.volume);
+        repository.location == RepositoryLocation::Node(node)
+            && volume.is_none_or(|(_, volume)| volume.node == node)
+            && repository.unscheduled_bytes == Some(0)
+            && repository.last_before_data_loss.is_none()
+            && !repository.is_due
+            && !self.must_stay_untouched(number, repository)
     }
 
     /// Deletes some of the oldest backups at `location`, whose disk is nearly full, and adds an

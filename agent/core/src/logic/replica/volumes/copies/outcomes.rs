@@ -165,10 +165,7 @@ impl Replica {
             }
             BackupOutcome::Full(reason) => {
                 // Record no failure while the repository's node frees space. The backup is retried.
-                if !is_restore
-                    && self.has_tries_left(volume)
-                    && self.should_wait_for_disk_cleanup(repository)
-                {
+                if !is_restore && self.should_wait_for_disk_cleanup(repository, volume) {
                     return None;
                 }
                 failure(&reason, true)
@@ -205,42 +202,13 @@ impl Replica {
         })
     }
 
-    /// Whether the backup of `volume` may be tried again while a node frees disk space.
-    fn has_tries_left(&self, volume: u64) -> bool {
+    /// Whether a backup of `volume` that ran out of disk space should wait for the repository's node
+    /// to get more room, instead of failing.
+    fn should_wait_for_disk_cleanup(&self, repository: u64, volume: u64) -> bool {
         let Some(leading) = &self.leading else { return false };
-        leading.observed.tries_of(CallKey::CopyVolume(volume)) <= TRIES_DURING_DISK_CLEANUP
-    }
-
-    /// Whether a backup that ran out of disk space should wait for the repository's node to delete
-    /// old data, instead of failing.
-    fn should_wait_for_disk_cleanup(&self, repository: u64) -> bool {
-        let Some(record) = self.state.repository(repository) else { return false };
-        let Some(node) = record.node() else { return false };
-
-        // A first backup does not wait, because it may never fit.
-        if record.newest.is_none() {
-            return false;
-        }
-        // The cleanup frees space on Disco's own disk, but a folder that the user has chosen for
-        // backups may be on another one. A scheduled backup on its own disk asks for no cleanup,
-        // and neither does a device.
-        if record.is_in_folder()
-            || record.is_scheduled_on_own_disk.is_some()
-            || record.device.is_some()
-        {
-            return false;
-        }
-        // Nothing is pruned until the whole cluster has been upgraded to a release that can do so.
-        if !self.state.allows(levels::PRUNING) {
-            return false;
-        }
-
-        let is_pruning = self
-            .state
-            .repositories()
-            .any(|(_, other)| other.node() == Some(node) && other.pruning.is_some());
-        let has_more_to_delete = || plan::next_room_step(&self.state, node).is_some();
-        is_pruning || has_more_to_delete()
+        let tries = leading.observed.tries_of(CallKey::CopyVolume(volume));
+        tries <= TRIES_DURING_DISK_CLEANUP
+            && plan::may_get_room(&self.state, &leading.observed, repository, tries, self.now.mono)
     }
 }
 

@@ -120,7 +120,11 @@ impl State {
 
     /// Whether a device's repository may be deleted as a whole. That of an absent or removed device
     /// may be all that is left of its data.
-    fn is_expendable_with_newest(&self, number: u64, repository: &Repository) -> bool {
+    pub(in crate::logic::state::volumes) fn is_expendable_with_newest(
+        &self,
+        number: u64,
+        repository: &Repository,
+    ) -> bool {
         repository.newest.is_some()
             && repository.device.is_some_and(|device| self.is_present(device))
             && !self.must_stay_untouched(number, repository)

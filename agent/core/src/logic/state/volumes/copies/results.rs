@@ -263,11 +263,13 @@ impl State {
     /// failed on a full disk.
     fn free_space_after_failed_backup(&mut self, number: u64) {
         let supports_pruning = self.allows(levels::PRUNING);
+        // From this level on, the leader has deleted what would help before it records the failure.
+        let deletes_backups = !self.allows(levels::DISK_ORDER);
         let Some(repository) = self.repository_mut(number) else { return };
         let location = repository.location.clone();
         if repository.newest.is_none() {
             // The backups of devices must not keep a server from making its first one.
-            if repository.device.is_none() {
+            if deletes_backups && repository.device.is_none() {
                 self.try_delete_device_backups(&location, false);
             }
             return;
@@ -278,6 +280,9 @@ impl State {
         let is_damaged = repository.damaged_ms.is_some();
         if supports_pruning && !is_damaged {
             ask_for_pruning(repository, None);
+        }
+        if !deletes_backups {
+            return;
         }
 
         // A repository is stored by a node, in a bucket, or in a folder that the user has chosen.

@@ -1,5 +1,7 @@
 //! Tests which copies of a volume go: by their age, and when their node is short of room.
 
+pub mod full_disk;
+
 use crate::{
     support::cluster::{Cluster, copy},
     volumes::{
@@ -11,7 +13,7 @@ use crate::{
 use disco_core::logic::plan::{CallKey, PlannedCall};
 use disco_model::{
     base::ids::NodeId,
-    cluster::condition::{DiskCleanupStep, NodeCondition},
+    cluster::{condition::DiskCleanupStep, disk_space::ShortageCause},
     command::Command,
     volumes::{backup_options::BackupOptions, copies::BackupRecord, volume::VolumeChange::*},
 };
@@ -31,12 +33,7 @@ fn prune(cluster: &mut Cluster) -> bool {
 fn beg_for_room(cluster: &mut Cluster) -> Vec<usize> {
     let mut counts = Vec::new();
     for round in 1..200 {
-        cluster.observed.conditions.set(
-            NodeId(2),
-            vec![NodeCondition::SpaceNeeded(round)],
-            cluster.now.mono,
-        );
-        cluster.plan();
+        full_disk::ask_once(cluster, NodeId(2), round, ShortageCause::FullDisk);
         if prune(cluster) {
             counts.push(listed(cluster, "data").len());
         }
