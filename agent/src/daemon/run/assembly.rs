@@ -189,6 +189,7 @@ pub(super) fn start_node(
             logs: runtime.logs.clone(),
             runner: runtime.runner.clone(),
             images: images.clone(),
+            caches: runtime.caches.clone(),
             links: links.clone(),
             ingress: ingress.clone(),
             programs: program.store.clone(),

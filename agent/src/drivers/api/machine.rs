@@ -28,7 +28,7 @@ pub(super) async fn query_any_node(
     let request = v1::MachineRequest { paths: Vec::new(), ..request };
     // Choose the timeout by what is requested. `disk_use` and `folder` add up file sizes, which can
     // take minutes. `neighbours` searches for other containers that write to certain folders.
-    let timeout = if request.disk_use || request.folder.is_some() {
+    let timeout = if request.disk_use || request.delete_caches || request.folder.is_some() {
         DISK_SCAN_TIMEOUT
     } else if request.neighbours.is_empty() {
         DEFAULT_TIMEOUT
@@ -53,7 +53,8 @@ pub(super) async fn query_any_node(
 
 /// Returns this machine's IP addresses, and whichever other facts `request` asks for: which paths
 /// contain files, which other containers write to certain folders (`neighbours`), the checksums of
-/// a folder, the disk usage, or a page of Docker's containers.
+/// a folder, the disk usage, or a page of Docker's containers. Deletes the node's caches if
+/// `request` says so.
 pub(super) async fn here(
     api: &Api,
     request: &v1::MachineRequest,
@@ -91,7 +92,13 @@ pub(super) async fn here(
         (reply.folder_bytes, reply.folder_digest) = (size.bytes, size.digest);
     }
 
+    if request.delete_caches {
+        let freed = Box::pin(api.caches.delete_all()).await;
+        reply.freed_bytes =
+            freed.inspect_err(|error| log::warn!("cannot delete the caches: {error}")).ok();
+    }
     if request.disk_use {
+        reply.cache_bytes = Some(Box::pin(api.caches.bytes()).await);
         reply.disk_use = super::disk_use::here(api).await?;
         (reply.disk, reply.disk_free) =
             disco_os::free_space::size(api.programs.data_dir()).unwrap_or_default();

@@ -39,6 +39,7 @@ use self::{
     services::{device_upgrade::DeviceUpgradeService, disco, join, peer},
     throttle::Throttle,
 };
+use crate::drivers::runtime::Caches;
 use crate::drivers::{
     artifacts::Artifacts,
     docker::DockerWatch,
@@ -76,6 +77,7 @@ pub struct Api {
     pub(crate) history: Arc<History>,
     runner: Arc<RunnerHandle>,
     images: Arc<Images>,
+    caches: Arc<Caches>,
     prefetch: Prefetch,
     links: Links,
     ingress: Ingress,
@@ -111,6 +113,7 @@ pub struct Drivers {
     pub logs: Arc<Logs>,
     pub runner: Arc<RunnerHandle>,
     pub images: Arc<Images>,
+    pub caches: Arc<Caches>,
     pub prefetch: Prefetch,
     pub links: Links,
     pub ingress: Ingress,
@@ -131,8 +134,18 @@ impl Api {
         callers: CallerVerifier,
         drivers: Drivers,
     ) -> Arc<Api> {
-        let Drivers { logs, runner, images, prefetch, links, ingress, docker, programs, copies } =
-            drivers;
+        let Drivers {
+            logs,
+            runner,
+            images,
+            caches,
+            prefetch,
+            links,
+            ingress,
+            docker,
+            programs,
+            copies,
+        } = drivers;
         let history_folder = programs.data_dir().join("history");
 
         Arc::new(Api {
@@ -149,6 +162,7 @@ impl Api {
             logs,
             runner,
             images,
+            caches,
             prefetch,
             // Restarts the long-running helper processes (the two proxies and the runner) with the
             // new binary after an upgrade of the daemon.

@@ -3,8 +3,13 @@
 
 use super::{Fetches, exec::RunnerHandle};
 use crate::drivers::images::Images;
-use disco_model::base::digest::Digest;
+use async_io::Timer;
+use disco_model::{
+    base::digest::Digest,
+    projects::builds::{CacheCleanup, CacheCleanupResult},
+};
 use std::{
+    io,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -12,6 +17,9 @@ use std::{
 /// No image is deleted until this long after the start. The replica may not have applied the log
 /// entries that list the pushed images yet, so those images would seem unused.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
+/// The pause between two requests to delete a build cache. The runner answers at once while it is
+/// still deleting for another request.
+const ASK_AGAIN: Duration = Duration::from_millis(50);
 
 pub struct Caches {
     pub(super) fetches: Arc<Fetches>,
@@ -30,6 +38,25 @@ impl Caches {
     /// does not know yet which it needs, or because the runner does not answer.
     pub(crate) async fn delete_images(&self) -> bool {
         self.is_settled() && self.fetches.make_room().await
+    }
+
+    /// Deletes all caches, except those of running builds. Returns how many bytes they took.
+    ///
+    /// # Errors
+    /// The runner does not answer, or the node does not know which images it needs.
+    pub(crate) async fn delete_all(&self) -> io::Result<u64> {
+        Timer::at(self.started + SETTLED_AFTER).await;
+        let _runner = self.runner.wake().await?;
+        let bytes_before = self.bytes().await;
+        if !self.delete_images().await {
+            return Err(io::Error::other("the node does not know yet which images it needs"));
+        }
+        let short_devices = self.runner.disks().await.iter().map(|disk| disk.device).collect();
+        let order = CacheCleanup { projects: None, short_devices };
+        while self.runner.clean_build_cache(order.clone()).await? == CacheCleanupResult::Progress {
+            Timer::after(ASK_AGAIN).await;
+        }
+        Ok(bytes_before.saturating_sub(self.bytes().await))
     }
 
     /// Returns the size of the caches. Leaves out the layers and build caches of a runner that

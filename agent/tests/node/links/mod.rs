@@ -148,6 +148,7 @@ impl End {
                 logs,
                 runner,
                 images,
+                caches: self.runtime.caches.clone(),
                 links,
                 ingress,
                 programs: ProgramStore::open(self._folder.path(), 6).expect("the folder is empty"),

@@ -56,11 +56,12 @@ FILE is an archive from `docker save` or `podman save`, or an OCI layout. Withou
             force = switch("force", "the same as --yes").short('f'),
             yes = YES,
         ],
-        summary: "remove the built images that no service uses",
+        summary: "remove the built images that no service uses, and free the nodes' caches",
         about: "The command cleans up all projects of the cluster, not only the current one. A rollback cannot bring back an image that
 it has removed.
 
-Images from registries need no pruning, because the nodes delete the unused ones by themselves.",
+The caches are unused images from registries, unpacked layers that no task needs, and the build caches. `disco node df` shows their
+size. Without them, the next build or rollback takes longer. Versions and backups stay.",
         parse: Ok(Command::Image(ImageCommand::Prune { all, yes: force || yes })),
     },
 ];

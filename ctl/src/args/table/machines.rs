@@ -192,8 +192,8 @@ To set the number of tasks of a service instead, write `disco scale web=3`, whic
         words: ["node", "df"],
         operands: [node = may_have("NODE")],
         summary: "show what uses the disk space of nodes",
-        about: "The command measures volumes, the files that containers have written, images, backups of volumes and logs. This can take
-a while.",
+        about: "The command measures volumes, the files that containers have written, images, backups of volumes and logs. The row
+`caches` says how much of that `disco image prune` would free. This can take a while.",
         parse: Ok(Command::Node(NodeCommand::Df { node })),
     },
     command! {

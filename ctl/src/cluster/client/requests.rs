@@ -242,6 +242,21 @@ impl Client {
         .await
     }
 
+    /// Has the node with this id delete its caches. Returns how many bytes that has freed, or `None`
+    /// if the node has not done it.
+    pub async fn delete_caches(&mut self, node: &str) -> Result<Option<u64>, CallError> {
+        let request = &v1::MachineRequest {
+            node: node.to_owned(),
+            delete_caches: true,
+            ..Default::default()
+        };
+        let call =
+            self.call_with_timeout(COUNT_MAX, super::worth_another_try, |mut grpc| async move {
+                grpc.machine(request.clone()).await
+            });
+        call.await.map(|reply: v1::MachineReply| reply.freed_bytes)
+    }
+
     /// Requests the checksums and the size of a folder on the node with this id.
     pub async fn folder_sums(
         &mut self,

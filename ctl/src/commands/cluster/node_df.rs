@@ -53,6 +53,10 @@ pub(in crate::commands) async fn show(
             let kind = if item.kind == "copies" { "backups" } else { &item.kind };
             table.row(&[&node.name, kind, &item.name, &size(item.bytes), &files, &item.remedy]);
         }
+        if let Some(bytes) = reply.cache_bytes {
+            let remedy = "part of the above: `disco image prune`";
+            table.row(&[&node.name, "caches", "", &size(bytes), "", remedy]);
+        }
         table.row(&[
             &node.name,
             "free",
@@ -65,7 +69,7 @@ pub(in crate::commands) async fn show(
         let items = Vec::from_iter(
             items.iter().map(|item| json!({ "kind": item.kind, "name": item.name, "bytes": item.bytes, "files": item.files })),
         );
-        json_nodes.push(json!({ "node": node.id, "name": node.name, "disk": reply.disk, "disk_free": reply.disk_free, "items": items }));
+        json_nodes.push(json!({ "node": node.id, "name": node.name, "disk": reply.disk, "disk_free": reply.disk_free, "caches": reply.cache_bytes, "items": items }));
     }
 
     if session.out.json {
@@ -133,7 +137,7 @@ fn item(status: &v1::Status, used: &v1::DiskUse) -> Item {
         }
         "images" => (
             used.name.clone(),
-            "unused images are deleted when disk space is low, or with `disco image rm`".into(),
+            "`disco image prune` deletes unused ones, and `disco image rm` a pushed one".into(),
         ),
         _ => (used.name.clone(), String::new()),
     };

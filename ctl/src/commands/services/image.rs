@@ -18,7 +18,10 @@ use disco_model::{
     services::image::{full_name, owner},
     volumes::local_files,
 };
-use proto::v1::{self, write_reply, write_request};
+use proto::{
+    states::NodeState,
+    v1::{self, write_reply, write_request},
+};
 
 pub async fn run(session: ClusterSession, command: ImageCommand) -> Result<Exit, Failure> {
     match command {
@@ -130,7 +133,8 @@ async fn exclude_migrated(
 }
 
 /// Runs `disco image prune`: removes the images that no service uses, after asking unless `yes` is
-/// set. Without `all`, removes only those that `disco apply` has made from a project's files.
+/// set. Without `all`, removes only those that `disco apply` has made from a project's files. Then has
+/// the nodes delete their caches.
 async fn prune(mut session: ClusterSession, all: bool, yes: bool) -> Result<Exit, Failure> {
     let error_summary = "cannot remove the unused images";
     let status = session.client.status(false).await.context(error_summary)?;
@@ -148,15 +152,52 @@ async fn prune(mut session: ClusterSession, all: bool, yes: bool) -> Result<Exit
     // Keep the images that `disco up --from-docker` has copied, because they may be the last
     // copies.
     exclude_migrated(&mut session, &status.projects, &mut names, error_summary).await?;
-    if names.is_empty() {
-        return session.changed(&v1::WriteReply::default(), "there is no image to remove");
+    let mut reply = v1::WriteReply::default();
+    let mut removed = "there is no image to remove".to_owned();
+    if !names.is_empty() {
+        let listed = names.join(", ");
+        if !ask(session.out, yes, &format!("Remove the images {listed}?")).await? {
+            return Err(Failure::negative("nothing was removed"));
+        }
+        let writes =
+            names.into_iter().map(|name| write_request::Op::ImageRemove(v1::ImageRemove { name }));
+        reply = session.client.write_all(writes.collect()).await.context(error_summary)?;
+        removed = format!("removed {listed}");
     }
-    let listed = names.join(", ");
-    if !ask(session.out, yes, &format!("Remove the images {listed}?")).await? {
-        return Err(Failure::negative("nothing was removed"));
+    let freed = size(delete_caches(&mut session, &status.nodes).await);
+    session.changed(
+        &reply,
+        format!("{removed}\nfreed {freed} of unused images, layers and build caches"),
+    )
+}
+
+/// Has the `nodes` delete their caches, and returns how many bytes that has freed. Warns about the
+/// nodes that keep theirs.
+async fn delete_caches(session: &mut ClusterSession, nodes: &[v1::Node]) -> u64 {
+    let (mut freed_bytes, mut skipped) = (0, Vec::new());
+    for node in nodes {
+        let freed = match node.is(NodeState::Lost) {
+            true => Ok(None),
+            false => session.client.delete_caches(&node.id).await,
+        };
+        match freed {
+            Ok(Some(bytes)) => freed_bytes += bytes,
+            Ok(None) => skipped.push(node.name.as_str()),
+            Err(error) => {
+                session.out.say(format!("warning: cannot delete the nodes' caches: {error}"));
+                return freed_bytes;
+            }
+        }
     }
-    let writes =
-        names.into_iter().map(|name| write_request::Op::ImageRemove(v1::ImageRemove { name }));
-    let reply = session.client.write_all(writes.collect()).await.context(error_summary)?;
-    session.changed(&reply, format!("removed {listed}"))
+    if let Some(first) = skipped.first() {
+        let others = if skipped.len() > 1 {
+            format!(" and {} more", skipped.len() - 1)
+        } else {
+            String::new()
+        };
+        session.out.say(format!(
+            "warning: the caches of {first}{others} stay: the node does not answer, or runs an earlier release"
+        ));
+    }
+    freed_bytes
 }

@@ -242,6 +242,9 @@ impl Disco for DiscoService {
         let authorizer = &self.0.authorizer;
         let wants_folder_checksums = request.get_ref().folder.is_some();
         let wants_containers_writing_to_folders = !request.get_ref().neighbours.is_empty();
+        if request.get_ref().delete_caches {
+            authorizer.admin_or_manager(&request, "delete the caches of a node")?;
+        }
         // These two queries reveal something about the host's files, so they are only for callers
         // who could mount those files anyway.
         if wants_folder_checksums {
