@@ -311,6 +311,8 @@ FULL = [
     scenes("data/restoring", after=["tools:clouds"]),
     # Moves the date by 14 months: backups are thinned and expire, and certificates and logins are renewed.
     scenes("data/years", needs=["pebble", "restic"]),
+    # A single server's disk fills up: caches and old versions yield, and backups only where that helps.
+    scenes("data/full-disk", needs=["e2fsprogs"]),
     # Full and broken disks, hung processes, reboots and losses on small servers, while a witness calls the site and reads the status.
     scenes("faults/trouble", needs=["e2fsprogs", "restic", "xfsprogs"]),
     # Three such servers with disk pauses and thin, lossy lines go through deploys and backups for ten minutes.
