@@ -64,7 +64,16 @@ pub fn run(
             shell::word(&plain(&compose_files.first))
         ))
     })?;
-    let addition = Addition::new(&context, out, compose_files, eject, &text)?;
+
+    // Publish the ports as `disco up` does in this folder. An existing import keeps its choice.
+    let file = inside(&context, &compose_files.first)?;
+    let existing = modules::stacks_of(&text).into_iter().find(|(path, _)| *path == file);
+    let at_localhost = compose_files.at_localhost
+        || existing
+            .map_or_else(|| context.uses_shared_node(), |(_, it)| it.binds_ports_to_localhost);
+    let files = ComposeFiles { at_localhost, ..compose_files.clone() };
+    let addition = Addition::new(&context, &files, eject, &text)?;
+    print_warnings(out, &addition, compose_files);
 
     // `disco init --provider` already adds the folder's Compose file, and older setup scripts then
     // add it again. That is not an error.
@@ -185,7 +194,8 @@ pub fn write_with_stack(
 
     // Read the Compose file. The folder is new, so it has no cluster.js yet.
     let existing_cluster_js = "";
-    let addition = Addition::new(&context, out, compose_files, eject, existing_cluster_js)?;
+    let addition = Addition::new(&context, compose_files, eject, existing_cluster_js)?;
+    print_warnings(out, &addition, compose_files);
     for (name, text) in &mut files {
         let is_cluster_js = *name == ENTRY;
         if is_cluster_js {
@@ -267,7 +277,6 @@ impl Addition {
     /// `cluster_js` is the script's current text. The import gets a name that does not occur in it.
     fn new(
         context: &Context,
-        out: Out,
         compose_files: &ComposeFiles,
         eject: bool,
         cluster_js: &str,
@@ -281,15 +290,6 @@ impl Addition {
         let read_options = read_options_for_new_stack(context, compose_files)?;
         let stack = modules::stack(context, &file, &read_options)?;
         check_security_options_are_supported(&stack, &file)?;
-
-        // A project for the user's own machine is usually being added by `disco up`, which prints
-        // the file's warnings itself. Do not print them twice.
-        let is_for_own_machine = compose_files.at_localhost;
-        if !is_for_own_machine {
-            for warning in &stack.warnings {
-                out.say(format!("warning: {}", plain(warning)));
-            }
-        }
 
         let name = identifier(&stack.name, cluster_js);
         if eject {
@@ -361,6 +361,16 @@ fn services(stack: &Stack) -> String {
     stack.services.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
+/// Prints the warnings about the Compose file, unless the caller has set `at_localhost` in `given`.
+/// That caller is usually `disco up`, which prints them itself.
+fn print_warnings(out: Out, addition: &Addition, given: &ComposeFiles) {
+    if !given.at_localhost {
+        for warning in &addition.stack.warnings {
+            out.say(format!("warning: {}", plain(warning)));
+        }
+    }
+}
+
 /// With `--eject`, prints the names of the secrets, because the user must set them. Without
 /// `--eject`, cluster.js imports the Compose file, and `disco apply` sets the secrets.
 fn print_secrets_to_set(out: Out, addition: &Addition) {
@@ -405,6 +415,34 @@ mod tests {
         let server = init("hosts", &[(".env/bin/python", "")]).stacks.remove(0);
         assert_eq!((server.services[0].1.get("ports"), server.exposed["shop-web"]), (None, 3000));
         assert!(init("local", &[("compose.yaml", "")]).texts.contains_key("server.js"));
+    }
+
+    #[test]
+    fn add_publishes_ports_as_up_does() {
+        let out = Out { json: false, paint: Paint::off() };
+        // This is how `disco up` leaves a folder that runs on this machine's shared node.
+        let script = "import a from \"./a.yaml\" with { name: \"a\", ports: \"localhost\" };\n\
+            export const project = \"shop\";\n\
+            export function configure(cluster) {\n  cluster.stack(a);\n}\n";
+        for has_own_cluster in [false, true] {
+            let folder = tempfile::tempdir().unwrap();
+            let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
+            write(ENTRY, script);
+            write("a.yaml", "services: { web: { image: a } }");
+            write("b.yaml", "services: { web: { image: a, ports: ['8080:80'] } }");
+            if has_own_cluster {
+                write("client.js", "");
+            }
+            let global = GlobalFlags { dir: Some(folder.path().into()), ..GlobalFlags::default() };
+            let files = ComposeFiles { first: "b.yaml".into(), ..ComposeFiles::default() };
+            run(&global, out, &files, false).unwrap();
+            // Adding it again is no error.
+            run(&global, out, &files, false).unwrap();
+
+            let texts = Modules::collect(&Context::new(&global).unwrap()).unwrap().texts;
+            assert!(texts["b.yaml"].contains("public: 8080"), "{texts:?}");
+            assert_eq!(texts["b.yaml"].contains("127.0.0.1"), !has_own_cluster, "{texts:?}");
+        }
     }
 
     #[test]
