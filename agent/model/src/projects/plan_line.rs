@@ -93,8 +93,9 @@ coded! {
         /// The service has data in `volume`, and would start on `new`. Each of the two is a volume,
         /// a part of a volume, a share or the path of a bind mount. `is_rename` is true if both are
         /// volumes and `new` does not exist yet, so that `disco volume rename` can take the data
-        /// along. Earlier releases leave `is_rename` out.
-        VolumeLeft = "volume_left" { volume: String, service: String, new: String, is_rename: Option<bool> },
+        /// along. `needs_dump` is true if the new image cannot read the old files; `is_rename` is
+        /// then false. Earlier releases leave both out.
+        VolumeLeft = "volume_left" { volume: String, service: String, new: String, is_rename: Option<bool>, needs_dump: Option<bool> },
         /// The service would begin to write to `volume` beside `orphan`, which is no longer
         /// declared.
         VolumeShared = "volume_shared" { volume: String, service: String, orphan: String },
@@ -396,6 +397,10 @@ impl PlannedChange {
                     rough_duration(*kept_ms)
                 )
             }
+            VolumeLeft { service, new, needs_dump: Some(true), .. } => format!(
+                "{service} LEAVES this data behind, and starts with `{new}`; another major version \
+                 of PostgreSQL can load it only from a dump"
+            ),
             VolumeLeft { service, new, .. } if new.starts_with('/') => format!(
                 "{service} LEAVES this data behind, and starts with the bind mount {new}; `disco \
                  cp` can copy it first"

@@ -91,6 +91,20 @@ pub fn is_database(name: &str) -> bool {
     WORDS.iter().any(|word| last.contains(word))
 }
 
+/// Returns the major version of PostgreSQL that an image's name states, like 17 for `postgres:17.2`,
+/// `postgis/postgis:17-3.5` and `pgvector/pgvector:0.8.0-pg17`.
+pub fn postgres_major(name: &str) -> Option<u32> {
+    let (repository, tag) = name.split('@').next()?.rsplit('/').next()?.split_once(':')?;
+    let number = |text: &str| text.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok();
+    match repository {
+        "postgres" | "postgresql" | "postgis" => number(tag),
+        _ if is_database(repository) => {
+            tag.split('-').find_map(|it| number(it.strip_prefix("pg")?))
+        }
+        _ => None,
+    }
+}
+
 /// What an image's configuration says about its containers (OCI image specification, "Image
 /// Configuration").
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]

@@ -25,6 +25,7 @@ use disco_model::{
     },
     services::{
         container::{ContainerSpec, ImageVolumes, Mount, MountContent, MountSource, contains},
+        image::postgres_major,
         service::ServiceSpec,
     },
     volumes::{
@@ -152,7 +153,8 @@ impl<'a> DataNotes<'a> {
         notes: &mut Vec<Note>,
     ) -> Option<String> {
         let mut affected_paths = None;
-        let lost = lost_container_paths(old, new, filled_mounts);
+        let mut lost = lost_container_paths(old, new, filled_mounts);
+        lost.retain(|path| !self.leaves_inner_volume(old, new, path));
         if !lost.is_empty()
             && self.state.tasks_of(name).any(|task| task.should_run && task.has_run())
         {
@@ -174,6 +176,22 @@ impl<'a> DataNotes<'a> {
             notes.extend(self.unused_volume_note(old_mount, new).map(Note::from));
         }
         affected_paths
+    }
+
+    /// Whether the `old` image had its data in a volume below `path`, which `new` leaves for a new
+    /// volume at `path`, as when PostgreSQL 18 replaces 17. The old container itself then has no
+    /// data at `path`, and `abandoned_volumes` warns of the old volume.
+    fn leaves_inner_volume(&self, old: &ContainerSpec, new: &ContainerSpec, path: &str) -> bool {
+        let is_left = |mount: &Mount| {
+            contains(path, &mount.path)
+                && old.volumes_of_image().contains(&mount.path)
+                && mount.source.volume().is_some_and(|it| new.volumes().all(|used| used != it))
+        };
+        let is_new = |mount: &Mount| {
+            mount.path == path
+                && mount.source.volume().is_some_and(|it| self.state.volume(it).is_none())
+        };
+        old.mounts.iter().any(is_left) && new.mounts.iter().any(is_new)
     }
 
     /// Adds a warning for each bind mount of the service `name` to which another service writes,
@@ -269,6 +287,7 @@ impl<'a> DataNotes<'a> {
         new_volumes: &[&str],
         moved_folders: &[(String, String)],
     ) -> Vec<PlannedChange> {
+        let needs_dump = self.changes_postgres_major(name);
         let mut changes = Vec::new();
         for (old, new) in self.replaced_sources(name, new_volumes) {
             if moved_folders.iter().any(|(from, to)| from == old && to == new) {
@@ -282,11 +301,20 @@ impl<'a> DataNotes<'a> {
                 volume: self.project.short_volume_name(old).into_owned(),
                 service: self.project.short_name(name).into_owned(),
                 new: self.project.short_volume_name(new).into_owned(),
-                is_rename: Some(is_old_a_volume && is_new_a_volume),
+                is_rename: Some(is_old_a_volume && is_new_a_volume && !needs_dump),
+                needs_dump: Some(needs_dump),
             });
         }
         changes.extend(self.changed_subfolders(name));
         changes
+    }
+
+    /// Whether the service `name` changes to another major version of PostgreSQL, which cannot read
+    /// the files of the deployed one.
+    fn changes_postgres_major(&self, name: &str) -> bool {
+        let major = |spec: &ServiceSpec| postgres_major(&spec.container.as_ref()?.image.name);
+        let old = self.state.services.get(name).and_then(|service| major(service.spec()));
+        old.zip(major(&self.declaration.services[name])).is_some_and(|(old, new)| old != new)
     }
 
     /// Returns pairs of an old mount source that holds data, and the new source that seems to
@@ -478,6 +506,7 @@ impl<'a> DataNotes<'a> {
             new: shown(next),
             // Do not suggest `disco volume rename`, which cannot move data between subfolders.
             is_rename: Some(false),
+            needs_dump: Some(self.changes_postgres_major(name)),
         };
         pairs.into_iter().map(to_change).collect()
     }

@@ -157,6 +157,7 @@ fn renewal_line(service: &str, volume: &str, is_local_cluster: bool) -> Line {
         service: service.into(),
         new: volume.into(),
         is_rename: Some(false),
+        needs_dump: None,
     };
     let detail = format!("goes to the TRASH for 7 days, and {service} starts with a new volume");
     let shown = v1::PlannedChange { detail, ..planned(&data_loss) };
