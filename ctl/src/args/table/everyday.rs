@@ -216,8 +216,8 @@ pub enum Autostart {
 
 pub(super) const SERVICES: TypedOperand<Vec<String>> = many("SERVICE...");
 const UP_YES: Switch = YES.help(
-    "agree to the changes, and remove orphans unless you name services; this overrides no \
-           refusal, and no question that needs its own flag or answer",
+    "agree to the changes, and remove orphans unless you name services or use -f; this overrides \
+     no refusal, and no question that needs its own flag or answer",
 );
 pub(super) const NO_DEPS: Switch = switch("no-deps", "leave out the services that it depends on");
 pub(super) const NODE: Valued = valued("node", "NODE", "only on this node, by name or id");

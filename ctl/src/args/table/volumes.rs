@@ -248,11 +248,12 @@ disco volume restore data --as old       # as a second volume, to compare the tw
 disco volume restore data --at 3d        # from 3 days ago; `disco volume backups data` lists the times
 disco volume restore data --from ./saved # from a local folder instead of a backup
 
-If a volume called NAME is in the trash, the command brings it back with its data. If the trash has several, choose one as
-NAME.NUMBER, as `disco volume ls` shows it.
+If a volume called NAME was removed and is still in the trash, the command brings it back with its data. Otherwise it restores the
+newest backup that is not damaged. It also uses a backup if you choose a node (--to), a new name (--as), or a particular backup
+(--at or --snapshot), or if the volume's node is lost and a backup is elsewhere.
 
-If the trash has no volume called NAME, the command restores the newest backup that is not damaged. It also uses a backup instead
-of the trash if you choose a node (--to), a new name (--as), or a particular backup (--at or --snapshot).
+To bring back other data in the trash, such as what a restore or a move has replaced, give its name as NAME.NUMBER, as
+`disco volume ls` shows it.
 
 If you restore over an existing volume, its old data goes into the trash on its node. After a restore from a backup, the old data
 stays there until you delete it. After an import with --from, such as from a local folder, it stays for 7 days.",
