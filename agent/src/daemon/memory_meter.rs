@@ -10,30 +10,22 @@ use disco_model::{
         node_memory::NodeMemory,
     },
     io::Input,
-    services::{runner::TaskUsage, task::TaskNumber},
 };
 use disco_os::{machine, wall_clock};
 use proto::with_timeout;
 use smol::channel::Receiver;
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 /// How many measurements are taken in quick succession after a task has started.
 const QUICK_MEASUREMENTS: u32 = 8;
 const QUICK_EVERY: Duration = Duration::from_secs(1);
 const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
-/// How long to wait before repeating a request that the runner has rejected. An older runner logs
-/// each request that it does not know.
-const OLD_RUNNER_ASKED_EVERY: Duration = Duration::from_secs(60);
 
 pub(super) struct MemoryMeter {
     runner: Arc<RunnerHandle>,
     replica: ReplicaHandle,
     task_starts: Receiver<()>,
     quick_left: u32,
-    refused_at: Option<Instant>,
     /// The runner's last report, which is used again while the runner does not answer.
     last: MemoryReport,
 }
@@ -44,14 +36,7 @@ impl MemoryMeter {
         replica: ReplicaHandle,
         task_starts: Receiver<()>,
     ) -> MemoryMeter {
-        MemoryMeter {
-            runner,
-            replica,
-            task_starts,
-            quick_left: 0,
-            refused_at: None,
-            last: MemoryReport::default(),
-        }
+        MemoryMeter { runner, replica, task_starts, quick_left: 0, last: MemoryReport::default() }
     }
 
     /// Reports the memory of the machine and of each task to this node's cluster logic. If the
@@ -93,29 +78,13 @@ impl MemoryMeter {
         }
     }
 
-    /// Gets the tasks' memory use from the runner. If the runner rejects that request, as older
-    /// ones do, falls back to the figures of `disco top`, and does not try again for a while.
-    /// Returns `None` if the fallback fails too.
-    async fn ask_runner(&mut self) -> Option<MemoryReport> {
-        let should_ask = self.refused_at.is_none_or(|at| at.elapsed() >= OLD_RUNNER_ASKED_EVERY);
-        if should_ask {
-            // Try twice, because a current runner also drops a connection while it is being
-            // upgraded.
-            for _ in 0..2 {
-                if let Ok(report) = self.runner.memory().await {
-                    return Some(report);
-                }
-            }
-            self.refused_at = Some(Instant::now());
+    /// Gets the tasks' memory use from the runner. Tries twice, because a runner drops its
+    /// connections while it is being upgraded.
+    async fn ask_runner(&self) -> Option<MemoryReport> {
+        match self.runner.memory().await {
+            Ok(report) => Some(report),
+            Err(_) => self.runner.memory().await.ok(),
         }
-        // An old runner (up to commit 5608299a) has only the usage figures that `disco top` shows.
-        // They name each task as `SERVICE.NUMBER`.
-        let memory_by_number = |usage: &TaskUsage| {
-            Some((TaskNumber(usage.task.rsplit_once('.')?.1.parse().ok()?), usage.memory))
-        };
-        let tasks =
-            self.runner.usage().await.ok()?.tasks.iter().filter_map(memory_by_number).collect();
-        Some(MemoryReport { tasks, ..MemoryReport::default() })
     }
 }
 

@@ -143,6 +143,7 @@ fn a_worker_can_report_only_for_itself() {
         address: address.into(),
         cpus: 1,
         memory: 1,
+        feature_level: disco_model::command::FEATURE_LEVEL_MAX,
         ..Default::default()
     };
     let me = id_of(&status, "worker");
@@ -203,6 +204,13 @@ fn a_worker_can_report_only_for_itself() {
                 &["address"],
             );
         }
+        // A node before 0.4.0 gets no orders.
+        assert_refused(
+            peer.report(v1::ReportRequest { feature_level: 13, ..report(&me, "127.0.0.1:1") })
+                .await,
+            Code::FailedPrecondition,
+            &["older than 0.4.0", "reboot"],
+        );
         let stolen = v1::RenewRequest {
             csr: disco_pki::new_csr(&disco_pki::new_key()).expect("a valid key"),
         };

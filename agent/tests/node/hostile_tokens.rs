@@ -139,6 +139,20 @@ fn guess_for(token: &str, secret: &str) -> JoinToken {
 }
 
 #[test]
+fn a_node_before_0_4_0_cannot_join() {
+    let first = leader();
+    let token: JoinToken = first.token("worker").parse().expect("it is a token");
+    let before = first.picture();
+    testkit::daemon::block_on(async |spawner| {
+        let channel = Intruder::stranger().channel(&spawner, &first.address);
+        let old = v1::JoinRequest { feature_level: 13, ..request() };
+        let way_on = ["older than 0.4.0; install the cluster's release"];
+        assert_refused(join(&channel, &token, &old).await, Code::FailedPrecondition, &way_on);
+    });
+    assert_eq!(first.picture(), before);
+}
+
+#[test]
 fn wrong_tokens_take_half_a_second_each_and_at_most_ten_a_second_are_checked() {
     // The node limits how many connections one address may open without a certificate. Stay within
     // that limit. Each connection has as many open requests as allowed.
@@ -331,7 +345,7 @@ fn a_join_request_is_valid_only_on_its_connection_and_a_download_pass_is_no_join
         assert_refused(
             recorded.join_client().join(request.clone()).await,
             Code::FailedPrecondition,
-            &["older than the cluster's"],
+            &["older than 0.4.0"],
         );
         assert_eq!(first.picture(), before);
         recorded

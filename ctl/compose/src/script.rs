@@ -1,11 +1,7 @@
 //! Writes a stack (the services of a Compose file) as JavaScript. The project's script, cluster.js,
 //! gets that code when it imports the file. People can also paste it there and edit it.
 
-use super::{Stack, service::hide_private_texts, traefik::restricts_access};
-use disco_model::services::{
-    container::{ADDED_OPTIONS, AddedOption},
-    service::RestartSpec,
-};
+use super::{Stack, service::hide_private_texts};
 use serde_json::{Map, Value, json};
 use std::fmt::Write as _;
 
@@ -31,20 +27,8 @@ const ORDER: [&str; 13] = [
 
 /// Generates the JavaScript module that cluster.js gets when it imports the Compose file.
 /// cluster.js passes the module's default export to `cluster.stack()`.
-///
-/// Nodes of an earlier release may evaluate the module too. So options that they would refuse are
-/// moved out of `services`, into sections that they ignore: `later`, and `kind_N`, where N is the
-/// feature level that introduced the option.
 pub fn module(stack: &Stack) -> String {
-    let fixed_addresses: Vec<&Value> = (stack.services.iter())
-        .filter_map(|(_, options)| options.get("ipv4_addresses")?.as_object())
-        .flat_map(Map::values)
-        .collect();
-
     let mut services = Map::new();
-    let mut deferred_public = Map::new();
-    let mut sections_by_level = Map::new();
-    let mut auto_restart = Vec::new();
     let mut restrictions = Map::new();
     for (name, mut options) in stack.services.iter().cloned() {
         // Always provide `links`, because scripts written for release f15b0fb3 add to it.
@@ -54,14 +38,6 @@ pub fn module(stack: &Stack) -> String {
             hide_private_texts(build, &name, &stack.build_values);
         }
 
-        // Earlier releases refuse the policy `auto`, and restart a failed task in any case.
-        if let Some(policy) = options.get_mut("restart").and_then(|it| it.get_mut("policy"))
-            && *policy == RestartSpec::AUTO
-        {
-            *policy = "on-failure".into();
-            auto_restart.push(name.clone());
-        }
-
         // `cluster.stack()` must keep the service's restrictions if it gives it other names.
         if let Some(reason) = stack.unconverted_restrictions.get(&name) {
             restrictions.insert(name.clone(), json!(reason));
@@ -69,72 +45,20 @@ pub fn module(stack: &Stack) -> String {
             restrictions.insert(name.clone(), true.into());
         }
 
-        if let Some(mut public) = options.remove("public") {
-            let lacks_port = stack.at_port_of_image.contains(&name);
-            if lacks_port {
-                public = if public.is_object() { public } else { json!({ "names": public }) };
-                // Traefik also runs a container for which it finds no port.
-                public["if_exposed"] = true.into();
-            }
-            let complete = public.clone();
-            remove_prefixes(&mut public);
-            // An earlier release refuses `restrictions`. That is right only for a site which it
-            // would serve without any protection.
-            if restricts_access(&public)
-                && let Some(fields) = public.as_object_mut()
-            {
-                fields.remove("restrictions");
-            }
-            if public != complete {
-                sections_by_level.entry("kind_14").or_insert(json!({}))[&name]["public"] = complete;
-            }
-            // Earlier releases refuse `public` without a port, so move it into `later`.
-            if lacks_port {
-                deferred_public.insert(name.clone(), json!({ "public": public }));
-            } else {
-                options.insert("public".into(), public);
-            }
-        }
-
-        // Newer options go into sections like `kind_11`. An earlier release skips those sections,
-        // and runs the stack as before.
-        for AddedOption { name: option, feature_level, .. } in ADDED_OPTIONS {
-            if let Some(value) = options.remove(*option) {
-                sections_by_level.entry(format!("kind_{feature_level}")).or_insert(json!({}))
-                    [&name][*option] = value;
-            }
-        }
-        if let Some(Value::Object(placement)) = options.get_mut("place")
-            && placement.contains_key("node")
+        if stack.at_port_of_image.contains(&name)
+            && let Some(public) = options.get_mut("public")
         {
-            sections_by_level.entry("kind_11").or_insert(json!({}))[&name]["place"] =
-                placement.clone().into();
-            placement.remove("node");
-        }
-
-        // Releases before `kind_12` ignore fixed addresses. So give them `dns` without the servers
-        // that are at the fixed address of one of the stack's services.
-        if let Some(Value::Array(servers)) = options.get_mut("dns")
-            && servers.iter().any(|server| fixed_addresses.contains(&server))
-        {
-            sections_by_level.entry("kind_12").or_insert(json!({}))[&name]["dns"] =
-                servers.clone().into();
-            servers.retain(|server| !fixed_addresses.contains(&server));
+            if !public.is_object() {
+                *public = json!({ "names": public.take() });
+            }
+            // Traefik also runs a container for which it finds no port.
+            public["if_exposed"] = true.into();
         }
 
         services.insert(name, options.into());
     }
 
     let mut value = json!({ "stack": stack.name, "file": stack.file, "services": services });
-    if !deferred_public.is_empty() {
-        value["later"] = deferred_public.into();
-    }
-    for (section, options) in sections_by_level {
-        value[section] = options;
-    }
-    if !auto_restart.is_empty() {
-        value["auto_restart"] = auto_restart.into();
-    }
     if !restrictions.is_empty() {
         value["restrictions"] = restrictions.into();
     }
@@ -149,16 +73,6 @@ pub fn module(stack: &Stack) -> String {
         stack.file.escape_debug(),
         object(&value, 0, 0)
     )
-}
-
-/// Removes the option `prefix`, which came with feature level 14, from `public` and its routes.
-/// Returns whether any of them had it.
-pub fn remove_prefixes(public: &mut Value) -> bool {
-    let mut had_prefix = public.as_object_mut().and_then(|it| it.remove("prefix")).is_some();
-    for route in public.get_mut("routes").and_then(Value::as_array_mut).into_iter().flatten() {
-        had_prefix |= remove_prefixes(route);
-    }
-    had_prefix
 }
 
 /// Returns a `cluster.volume(…)` or `cluster.service(…)` call for each volume and service, as lines

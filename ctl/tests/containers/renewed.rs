@@ -278,7 +278,7 @@ fn allow_slow_starts(project: &Project) {
 }
 
 /// The programs in the folder `DISCO_BEFORE` make the cluster: those of the newest release, or of
-/// any other since 0.2.0.
+/// any other since 0.4.0.
 #[test]
 fn a_cluster_of_a_release_is_upgraded_and_no_request_fails() {
     upgrade_under_load(Builds::SomeDebug);

@@ -7,12 +7,13 @@
 use alloc::string::{String, ToString};
 use minicbor::{Decode, Encode};
 
-/// The feature level of 0.2.0. A rolling upgrade needs it of the cluster, and of each runner.
-pub const FEATURE_LEVEL_MIN: u32 = 12;
+/// The feature level of 0.4.0. This release needs it of the cluster, each node and each runner.
+pub const FEATURE_LEVEL_MIN: u32 = 14;
 /// How to upgrade what is older than `FEATURE_LEVEL_MIN`.
-pub const UPGRADE_WITH_REBOOT: &str = "stop the nodes, install this release's daemon and runner, \
-    reboot, and run `disco upgrade --finish`; in other clouds, replace the machines with 0.3.0 \
-    first (docs/reference/upgrades.md)";
+pub const HOW_TO_UPGRADE: &str = "from 0.2.0 or 0.3.0, first upgrade the nodes and their runners to \
+    0.4.0 with that release's `disco`, and finish that upgrade; or stop the nodes, install this \
+    release's daemon and runner, reboot, and run `disco upgrade --finish` \
+    (docs/reference/upgrades.md)";
 
 /// What a node stores about its programs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]

@@ -77,7 +77,6 @@ pub struct VisitorLoad {
     /// The limits that have refused a visitor within the last minute; at most 8.
     #[n(4)]
     pub reached: Vec<VisitorLimit>,
-    /// Empty if the process is of release 0.2.0 or earlier.
     #[n(5)]
     #[cbor(default)]
     pub failing_sites: Vec<FailingSite>,

@@ -158,11 +158,9 @@ pub fn cdi_hint(device: &str) -> &'static str {
 }
 
 /// An option whose Compose field earlier releases accepted and ignored.
-pub struct AddedOption {
-    /// The option's name in cluster.js.
-    pub name: &'static str,
+struct AddedOption {
     /// The feature level that introduced the option.
-    pub feature_level: u32,
+    feature_level: u32,
     is_set: fn(&ContainerSpec) -> bool,
     clear: fn(&mut ContainerSpec),
 }
@@ -171,7 +169,6 @@ pub struct AddedOption {
 macro_rules! added_field {
     ($field:ident, $level:literal) => {
         AddedOption {
-            name: stringify!($field),
             feature_level: $level,
             is_set: |container| container.extra_options.iter().any(|it| it.$field.is_some()),
             clear: |container| container.extra_options.iter_mut().for_each(|it| it.$field = None),
@@ -179,12 +176,12 @@ macro_rules! added_field {
     };
 }
 
-/// The release that introduced each [`AddedOption`]. The feature level of a spec, the module of a
-/// Compose file and the evaluation of older versions all follow from this table.
-pub const ADDED_OPTIONS: &[AddedOption] = &[
+/// The release that introduced each [`AddedOption`]. The feature level of a spec and the evaluation
+/// of older versions follow from this table.
+const ADDED_OPTIONS: &[AddedOption] = &[
     added_field!(unset_env, 10),
+    // `shared_tmpfs`
     AddedOption {
-        name: "shared_tmpfs",
         feature_level: 10,
         is_set: |container| container.mounts.iter().any(|mount| mount.tmpfs.is_some()),
         clear: |container| container.mounts.retain(|mount| mount.tmpfs.is_none()),

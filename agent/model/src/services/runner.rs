@@ -65,12 +65,11 @@ pub struct NodeInfo {
     #[n(15)]
     #[cbor(default)]
     pub has_memory_guard: bool,
-    /// Whether the daemon understands `TaskEvent::Exiting`. An older daemon closes the connection
-    /// if it receives that event.
+    /// Always true. Without it, a runner of 0.4.0 sends no `TaskEvent::Exiting`.
     #[n(16)]
     #[cbor(default)]
     pub knows_exiting: bool,
-    /// The daemon understands `TaskEvent::FileWritten`.
+    /// Always true. Without it, a runner of 0.4.0 sends no `TaskEvent::FileWritten`.
     #[n(45)]
     #[cbor(default)]
     pub knows_written_files: bool,
@@ -720,15 +719,10 @@ pub enum Reply {
     /// All known tasks have now been reported.
     #[n(1)]
     AllFound {
-        /// Whether the runner understands `TaskCall::Lease`. An older runner closes the connection
-        /// if it receives that call.
+        /// Always true. Without it, a daemon of 0.4.0 sends no `TaskCall::Lease`.
         #[n(0)]
         #[cbor(default)]
         has_leases: bool,
-        /// Whether the runner builds the containers of `ContainerSpec::needs_newer_runner`.
-        #[n(1)]
-        #[cbor(default)]
-        keeps_files: bool,
         /// The runner's `FEATURE_LEVEL_MAX`; 0 before feature level 10.
         #[n(2)]
         #[cbor(default)]

@@ -442,51 +442,7 @@ impl ServiceSpec {
         };
         without_content(self).differs_only_in_uploads(&without_content(other))
     }
-
-    /// Removes the content that `disco restart` has sent for volumes, so that a runner leaves those
-    /// volumes unchanged. A runner before feature level 13 would apply the rules of `disco up` to
-    /// it.
-    pub fn withhold_restart_uploads(&mut self) {
-        for mount in self.container.iter_mut().flat_map(|container| &mut container.mounts) {
-            if mount.is_from_restart()
-                && let MountSource::Local(files) = &mut mount.source
-            {
-                files.packed = None;
-                files.fingerprint = Some(WITHHELD);
-            }
-        }
-    }
-
-    /// Returns a report for each mount whose changed files have not reached its volume, because the
-    /// node's runner (the process that starts tasks) is too old.
-    ///
-    /// `disco restart` uploads edited files, so that the restarted service sees them. Unlike a
-    /// deploy, it must not delete any file in the volume, but an old runner would do so. The upload
-    /// is therefore removed from the spec for such a runner. The mount's fingerprint is then set to
-    /// the special value `WITHHELD`, which this function looks for.
-    pub fn withheld_uploads(&self) -> Vec<WithheldFiles> {
-        let mounts = self.container.iter().flat_map(|container| &container.mounts);
-        let report = |mount: &Mount| match &mount.source {
-            MountSource::Local(files) if files.fingerprint == Some(WITHHELD) => {
-                Some(WithheldFiles {
-                    path: files.declared_path().to_owned(),
-                    // No files were compared, so there are none to count or name.
-                    count: 0,
-                    names: Vec::new(),
-                    // The reason why the restart could not apply the upload.
-                    restart_limit: Some(RestartLimit::OldRunner),
-                })
-            }
-            _ => None,
-        };
-        mounts.filter_map(report).collect()
-    }
 }
-
-/// The fingerprint that marks a mount whose content was withheld from an old runner. That
-/// runner stores the fingerprint, but drops newer fields. Missing content alone proves nothing,
-/// because a restore of the cluster removes it too.
-const WITHHELD: Digest = Digest::new([0; 32]);
 
 /// Returns the name of the volume for a path: `data` for `./data`, and `blog_data` for
 /// `./blog/data`.

@@ -250,7 +250,7 @@ pub enum MirrorStep {
     /// Like `Detach`, and delete the file.
     #[n(10)]
     Delete,
-    /// Load the module. Only for a node that reports [`MirrorStatus::is_loaded`].
+    /// Load the module.
     #[n(11)]
     Load,
 }
@@ -272,7 +272,7 @@ pub struct MirrorAnswer {
     #[n(1)]
     pub failure: Option<String>,
     /// One checksum for each block of the range; 0 stands for a block of zeros. `None`: the order
-    /// has not asked for checksums, or the runner is of release 88f832cc.
+    /// has not asked for checksums.
     #[n(2)]
     pub checksums: Option<Result<Vec<u32>, String>>,
 }
@@ -308,8 +308,7 @@ pub struct MirrorStatus {
     /// The node has neither the volume's file nor a folder for it.
     #[n(9)]
     pub lacks_file: bool,
-    /// Whether the module is loaded, in a version that the node can drive. `None`: its runner is of
-    /// release 88f832cc, which loads the module when it attaches a file.
+    /// Whether the module is loaded, in a version that the node can drive.
     #[n(10)]
     pub is_loaded: Option<bool>,
 }

@@ -174,7 +174,6 @@ impl Control {
             has_links: self.shared.upstreams.links.is_connected(),
             http: http.as_ref().map(address_of),
             https: https.as_ref().map(address_of),
-            knows_options: Some(true),
             lacks_writer: !self.shared.requests.has_writer(),
         }
     }

@@ -82,10 +82,6 @@ pub struct ReceivedSockets {
     pub http: Option<String>,
     #[n(2)]
     pub https: Option<String>,
-    /// Always `Some(true)`. Without it, a daemon of 0.3.0 closes the protected routes, which would
-    /// happen during `disco upgrade --back`.
-    #[n(3)]
-    pub knows_options: Option<bool>,
     /// Whether the daemon has yet to send [`Message::Unwritten`] with `follow`.
     #[n(4)]
     #[cbor(default)]

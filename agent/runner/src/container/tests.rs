@@ -58,8 +58,8 @@ fn plan(
         cluster: ClusterId(1),
         volumes_device: None,
         has_memory_guard: false,
-        knows_exiting: false,
-        knows_written_files: false,
+        knows_exiting: true,
+        knows_written_files: true,
         share: Default::default(),
     };
     ContainerPlan::new(image, &order, &TaskSecrets::default(), &container, &node, "machine")

@@ -99,8 +99,6 @@ impl Supervisor {
         self.reply(Reply::AllFound {
             // Leases, which are time-limited permissions for tasks to run.
             has_leases: true,
-            // All container options that the earliest releases lacked.
-            keeps_files: true,
             // The newest version of the cluster's commands that this runner understands.
             feature_level: disco_model::command::FEATURE_LEVEL_MAX,
         });

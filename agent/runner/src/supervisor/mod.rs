@@ -368,11 +368,9 @@ impl Supervisor {
         }
     }
 
-    /// Reports the task's written shared file, if it has one and the daemon knows that event.
+    /// Reports the task's written shared file, if it has one.
     fn report_written_file(&self, number: TaskNumber) {
-        if self.daemon.as_ref().is_some_and(|daemon| daemon.node.knows_written_files)
-            && let Some(path) = self.running.get(&number).and_then(|it| it.written_file.clone())
-        {
+        if let Some(path) = self.running.get(&number).and_then(|it| it.written_file.clone()) {
             self.report_event(number, TaskEvent::FileWritten(path));
         }
     }

@@ -174,10 +174,8 @@ impl Supervisor {
     /// connected now. The function bypasses the supervisor's loop, which may be waiting for a disk
     /// while the task's grace period runs out.
     fn exit_reporter(&self, number: TaskNumber) -> impl FnOnce() + use<> {
-        // Daemons of older releases do not understand this event.
-        let daemon = self.daemon.as_ref().filter(|daemon| daemon.node.knows_exiting);
         // A strong sender would keep the connection open for as long as the task runs.
-        let replies = daemon.map(|daemon| daemon.replies.downgrade());
+        let replies = self.daemon.as_ref().map(|daemon| daemon.replies.downgrade());
         move || {
             if let Some(replies) = replies.and_then(|replies| replies.upgrade()) {
                 let _ = replies.try_send(Reply::Task { number, event: TaskEvent::Exiting });

@@ -45,7 +45,7 @@ use assembly::start_node;
 use disco_core::logic::{replica, replica::BuildFeatures};
 use disco_model::{
     base::ids::{ClusterId, NodeId},
-    cluster::program::UPGRADE_WITH_REBOOT,
+    cluster::program::HOW_TO_UPGRADE,
     problem::JOIN_AGAIN,
 };
 use disco_os::{machine, syscall, syscall::Resource};
@@ -104,7 +104,7 @@ enum RunError {
     Programs(#[source] io::Error),
     #[error("cannot read the records of tasks in {0}")]
     Tasks(String, #[source] io::Error),
-    #[error("{0} of a release before 0.2.0 still runs: {UPGRADE_WITH_REBOOT}")]
+    #[error("{0} of a release before 0.2.0 still runs: {HOW_TO_UPGRADE}")]
     OldProcess(String),
     #[error("cannot {0}")]
     System(&'static str, #[source] io::Error),

@@ -11,7 +11,7 @@ use crate::{
 };
 use disco_model::{
     base::{ids::NodeId, limits::PROGRAM_BYTES_MAX},
-    cluster::program::{FEATURE_LEVEL_MIN, UPGRADE_WITH_REBOOT},
+    cluster::program::{FEATURE_LEVEL_MIN, HOW_TO_UPGRADE},
     io::Input,
     query::{Answer, MemberView, Principal, Query, QueryResult, Request as Ask, StatusView},
     services::runner::{OldProcess, OldProcessCause},
@@ -122,7 +122,7 @@ impl Api {
         } else {
             self.program_there(node, request).await?
         };
-        // `manager_inflates` tells the client that this manager accepts a compressed upload.
+        // Without `manager_inflates`, release 0.4.0 sends a program uncompressed.
         Ok(v1::ProgramReply { manager_has, manager_inflates: true, ..reply })
     }
 
@@ -242,19 +242,36 @@ impl Api {
         let obstacle = match request.step.as_str() {
             "look" | "keep" | "give_up" => return Ok(()),
             _ if request.cluster_feature_level < FEATURE_LEVEL_MIN => {
-                "the cluster has not finished an upgrade to 0.2.0 or later"
+                "the cluster has not finished an upgrade to 0.4.0 or later"
             }
-            _ if self.runner.is_too_old() => "this node's runner is older than 0.2.0",
+            _ if self.runner.is_too_old() => "this node's runner is older than 0.4.0",
             _ => return Ok(()),
         };
         let why = format!("a rolling upgrade is not possible, because {obstacle}");
-        let why = format!("{why}: {UPGRADE_WITH_REBOOT}");
+        let why = format!("{why}: {HOW_TO_UPGRADE}");
         if self.programs.trial().is_some() {
             let reason = why.clone();
             self.change_programs(move |programs| programs.give_up(&reason)).await?;
             self.replica.report(Input::Restart);
         }
         Err(refuse("too_old", why))
+    }
+
+    /// Refuses a node that reports a `feature_level` below `FEATURE_LEVEL_MIN`, such as a worker
+    /// that has missed an upgrade. It would skip the parts of its orders that it does not know.
+    ///
+    /// While the cluster itself is that old, this binary is the one to be refused. It must not make
+    /// the other nodes count as lost before its trial ends.
+    pub(super) async fn check_node_release(&self, feature_level: u32) -> Result<(), Status> {
+        if feature_level < FEATURE_LEVEL_MIN
+            && self.member().await?.feature_level >= FEATURE_LEVEL_MIN
+        {
+            let why = "this node's discod is older than 0.4.0, which is too old for the cluster: \
+                       stop the node, install the cluster's release as its daemon and runner, and \
+                       reboot (docs/reference/upgrades.md)";
+            return Err(refuse("too_old", why));
+        }
+        Ok(())
     }
 
     /// Starts the trial of a new binary: records it, and returns the event that makes the node

@@ -39,8 +39,7 @@ impl SharedPause {
     }
 
     /// Waits for this backup's turn, which lasts until its first meeting. So the `backup.before`
-    /// commands of two volumes never run at once. Nor do the backups of a runner of release 0.3.0,
-    /// which come to no meeting, and would end each other's pauses.
+    /// commands of two volumes never run at once.
     pub(crate) async fn take_turn(&mut self) {
         self.turn = Some(self.turns.lock_arc().await);
     }

@@ -18,7 +18,7 @@ impl Peers {
         addresses.iter().map(|at| self.channel(at, ExpectedServer::Manager(None))).collect()
     }
 
-    /// Sends a program to a node. It is compressed, unless the node is of release 0.2.0 or earlier.
+    /// Sends a program to a node, compressed.
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
@@ -29,9 +29,7 @@ impl Peers {
         sha256: String,
         program: OutgoingArtifact,
     ) -> Result<(), Status> {
-        // Despite its name, this field describes the node that answers, which may be a worker.
-        let is_deflated = self.look(node, address).await?.manager_inflates;
-        let pieces = pieces_of(sha256, program, is_deflated);
+        let pieces = pieces_of(sha256, program);
         self.request_client(node, address).keep_program(pieces).await.map(drop)
     }
 }
@@ -41,17 +39,12 @@ impl Peers {
 fn pieces_of(
     sha256: String,
     program: OutgoingArtifact,
-    is_deflated: bool,
 ) -> impl Stream<Item = v1::ProgramPiece> + Send {
     let first = v1::ProgramPiece { sha256, total: program.length, ..Default::default() };
-    let rest = program.chunks.map_while(Result::ok).then(move |piece| async move {
+    let rest = program.chunks.map_while(Result::ok).then(|piece| async move {
         // Compressing takes too long for the thread that answers heartbeats.
-        let data = if is_deflated {
-            helpers::unblock(move || deflate(&piece)).await
-        } else {
-            piece.to_vec()
-        };
-        v1::ProgramPiece { data, is_deflated, ..Default::default() }
+        let data = helpers::unblock(move || deflate(&piece)).await;
+        v1::ProgramPiece { data, is_deflated: true, ..Default::default() }
     });
     stream::once(first).chain(rest)
 }

@@ -321,7 +321,7 @@ async fn ask(peers: &Peers, report: &NodeReport, target: &ReportTarget) -> Resul
     let mut log: LogFacts = from_proto::records("log", &reply.log)?;
     // `way` is the target's address and node id. The id is `None` if only the address is known.
     if let Some(node) = target.way.node {
-        // Older releases do not set `is_leader`. But only a leader names both leader and managers.
+        // Only a leader names both leader and managers.
         let is_leader = !reply.leader.is_empty() && !reply.managers.is_empty();
         log.is_leader |= is_leader;
         if is_leader && reply.keeps_standby_line {

@@ -4,7 +4,7 @@
 //!
 //! Both processes may restart at any time. So calls that the runner has not confirmed are repeated
 //! on the next connection, and the runner begins each connection by reporting the state of all
-//! tasks. The runner may be of an older release than the daemon, and then lacks some features.
+//! tasks. A runner below `FEATURE_LEVEL_MIN` keeps its running tasks, but gets no new ones.
 
 use super::{
     EventCallback, RunnerLocation,
@@ -13,15 +13,13 @@ use super::{
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    base::per_node,
     cluster::program::FEATURE_LEVEL_MIN,
     io::Input,
-    projects::secret,
     services::{
         health::Baseline,
         runner::{NodeInfo, Reply, Request},
         sleep::ASLEEP,
-        task::{ProcessExit, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber, TaskOrder, WithheldFiles},
+        task::{ProcessExit, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber},
     },
 };
 use disco_os::frame;
@@ -46,13 +44,6 @@ const TRY_AGAIN: Duration = Duration::from_millis(200);
 const FAILURES_MAX: u32 = 5;
 /// How many replies from the runner may be queued before the client handles them.
 const AHEAD: usize = 64;
-/// From this feature level on, a runner handles the files that `disco restart` uploads for volumes.
-const RESTART_UPLOADS_FEATURE_LEVEL: u32 = 13;
-/// From this feature level on, a runner fills in the secrets of hooks and health checks itself, and
-/// so does not write them to the disk.
-const TEMPLATES_FEATURE_LEVEL: u32 = 14;
-const LACKS_FEATURE: &str = "the runner (the process that runs tasks) is too old for this \
-                             service: `disco upgrade` replaces it";
 
 pub(super) struct Client {
     location: RunnerLocation,
@@ -70,18 +61,10 @@ pub(super) struct Client {
     has_reported_initial_tasks: bool,
     /// Failures since the runner last answered.
     failures: u32,
-    /// The feature level that the runner has announced. It grows with each release that adds
-    /// features.
-    runner_feature_level: u32,
-    /// Whether the runner understands `TaskCall::Lease`, which tasks need in order to fail over to
-    /// another node.
-    has_leases: bool,
     /// The tasks whose last state was `TaskEvent::Building`.
     building: BTreeSet<TaskNumber>,
     /// The tasks that were asked to stop since their last start. Their exit code means nothing.
     stop_requested: BTreeSet<TaskNumber>,
-    /// The uploads that were left out of each task's order, because the runner is too old for them.
-    withheld_uploads: BTreeMap<TaskNumber, Vec<WithheldFiles>>,
 }
 
 /// Why a connection to the runner has ended.
@@ -120,12 +103,8 @@ impl Client {
             last_id,
             has_reported_initial_tasks: !may_have_tasks,
             failures: 0,
-            // The runner announces its features when it connects.
-            has_leases: false,
-            runner_feature_level: 0,
             building: BTreeSet::new(),
             stop_requested: BTreeSet::new(),
-            withheld_uploads: BTreeMap::new(),
         };
 
         if client.has_reported_initial_tasks {
@@ -281,48 +260,20 @@ impl Client {
         }
     }
 
-    /// Sends `call` to the runner. If the runner is too old for it, the call is dropped instead,
-    /// and a task that it should have started is reported as failed.
+    /// Sends `call` to the runner. If the runner is too old, a call for a new task is answered here
+    /// instead, because that runner would skip the fields that it does not know.
     async fn send(
         &mut self,
         writer: &mut &Async<UnixStream>,
         id: u64,
-        mut call: TaskCall,
+        call: TaskCall,
     ) -> io::Result<()> {
-        match &mut call {
-            TaskCall::Start { order, secrets, .. } => {
-                if let Some(reason) = self.reason_runner_cannot_start(order) {
-                    self.unconfirmed_calls.remove(&id);
-                    self.report_task_event(order.number, TaskEvent::NotStarted { reason });
-                    return Ok(());
-                }
-                // `disco restart` can upload new files for a task's volumes. An older runner would
-                // apply these uploads wrongly, so withhold them.
-                if self.runner_feature_level < RESTART_UPLOADS_FEATURE_LEVEL {
-                    order.spec.withhold_restart_uploads();
-                }
-                if self.runner_feature_level < TEMPLATES_FEATURE_LEVEL {
-                    for text in order.spec.task_texts_mut() {
-                        *text = secret::filled(text, secrets);
-                    }
-                }
-                // Remember which uploads were left out, if any, so that this can be reported later.
-                self.note_withheld_uploads(order);
-            }
-            // A lease limits how long a task may keep running if another node could take it over. A
-            // runner that does not support leases has no such tasks.
-            TaskCall::Lease { .. } if !self.has_leases => {
-                self.unconfirmed_calls.remove(&id);
-                return Ok(());
-            }
-            // An older runner would close the connection.
-            TaskCall::Probe { number, request } if self.runner_feature_level < 14 => {
-                self.unconfirmed_calls.remove(&id);
-                let baseline = Baseline::unanswered(request.version);
-                self.report_task_event(*number, TaskEvent::Probed(baseline));
-                return Ok(());
-            }
-            _ => {}
+        if self.fetches.has_old_runner.load(Ordering::Relaxed)
+            && let Some((number, event)) = answer_for_old_runner(&call)
+        {
+            self.unconfirmed_calls.remove(&id);
+            self.report_task_event(number, event);
+            return Ok(());
         }
         // To start a container, the runner also needs its image's configuration.
         let image = self.fetches.config_for(&call).await;
@@ -335,51 +286,23 @@ impl Client {
         frame::send(writer, &Request::Call { id, call, image }).await
     }
 
-    /// Returns a message for the user if the runner is too old to start the task in `order`. It
-    /// would skip the fields that it does not know, and start the task differently.
-    fn reason_runner_cannot_start(&self, order: &TaskOrder) -> Option<String> {
-        if self.runner_feature_level < FEATURE_LEVEL_MIN {
-            return Some(old_runner_message());
-        }
-        let has_partial_data = order.ended_imports.values().any(|import| import.is_unfinished());
-        let has_per_node_volume = order.spec.stateful_mounts().any(per_node::is_per_node);
-        ((has_partial_data || has_per_node_volume) && self.runner_feature_level < 14)
-            .then(|| LACKS_FEATURE.to_owned())
-    }
-
-    /// Remembers which uploads this order lacks, so that they can be added to the runner's report.
-    fn note_withheld_uploads(&mut self, order: &TaskOrder) {
-        let withheld = order.spec.withheld_uploads();
-        if withheld.is_empty() {
-            self.withheld_uploads.remove(&order.number);
-        } else {
-            self.withheld_uploads.insert(order.number, withheld);
-        }
-    }
-
-    /// Receives the runner's greeting: the state of all its tasks, and the features that it
-    /// supports. On the first connection, reports all tasks to the cluster logic; later, only what
-    /// has changed. Returns `false` if the connection ended before the greeting was complete.
+    /// Receives the runner's greeting: the state of all its tasks, and its feature level. On the
+    /// first connection, reports all tasks to the cluster logic; later, only what has changed.
+    /// Returns `false` if the connection ended before the greeting was complete.
     async fn receive_greeting(&mut self, replies: &Receiver<Reply>) -> bool {
         let mut orders = Vec::new();
         let mut states = BTreeMap::new();
         loop {
             match replies.recv().await {
                 Err(_) => return false,
-                // The greeting's last message says which features the runner has.
-                Ok(Reply::AllFound { has_leases, feature_level, .. }) => {
-                    self.has_leases = has_leases;
-                    self.runner_feature_level = feature_level;
+                Ok(Reply::AllFound { feature_level, .. }) => {
                     let is_too_old = feature_level < FEATURE_LEVEL_MIN;
                     self.fetches.has_old_runner.store(is_too_old, Ordering::Relaxed);
                     break;
                 }
-                // One of the runner's tasks. Protect its images from cleanup. The task may have
-                // been started without files that `disco restart` uploaded, because the runner was
-                // too old for them; remember that too.
+                // One of the runner's tasks. Protect its images from cleanup.
                 Ok(Reply::Found { order, event }) => {
                     self.fetches.protect_images_of(&order);
-                    self.note_withheld_uploads(&order);
                     states.insert(order.number, event);
                     orders.push(*order);
                 }
@@ -456,7 +379,6 @@ impl Client {
                 if let Some(TaskCall::Forget { number }) = self.unconfirmed_calls.remove(&id) {
                     self.is_running_by_task.remove(&number);
                     self.stop_requested.remove(&number);
-                    self.withheld_uploads.remove(&number);
                     self.fetches.forget(number);
                     self.prune_logs();
                 }
@@ -504,13 +426,7 @@ impl Client {
 
     /// Reports a task's `event` to this node's cluster logic, and records in the task's log how it
     /// ended.
-    fn report_task_event(&mut self, number: TaskNumber, mut event: TaskEvent) {
-        // `HeldFiles` lists the user's uploaded files that the runner has not put into the task's
-        // volumes. Add the files that the daemon never sent, because the runner is too old for
-        // them.
-        if let TaskEvent::HeldFiles(held) = &mut event {
-            held.extend(self.withheld_uploads.get(&number).into_iter().flatten().cloned());
-        }
+    fn report_task_event(&mut self, number: TaskNumber, event: TaskEvent) {
         if let Some(ending) = ending_of(&event, self.stop_requested.contains(&number)) {
             self.record_ending_in_log(number, ending);
         }
@@ -556,6 +472,20 @@ impl Client {
             | TaskEvent::NotFetched { .. }
             | TaskEvent::Next { .. } => {}
         }
+    }
+}
+
+/// Returns the event that answers `call` in place of a runner below `FEATURE_LEVEL_MIN`, or `None`
+/// if that runner gets the call.
+fn answer_for_old_runner(call: &TaskCall) -> Option<(TaskNumber, TaskEvent)> {
+    match call {
+        TaskCall::Start { order, .. } => {
+            Some((order.number, TaskEvent::NotStarted { reason: old_runner_message() }))
+        }
+        TaskCall::Probe { number, request } => {
+            Some((*number, TaskEvent::Probed(Baseline::unanswered(request.version))))
+        }
+        _ => None,
     }
 }
 

@@ -29,7 +29,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+        atomic::{AtomicBool, Ordering::Relaxed},
     },
 };
 
@@ -43,16 +43,9 @@ pub struct RunnerHandle {
     places: Arc<Semaphore>,
     location: RunnerLocation,
     node: NodeInfo,
-    /// How many more calls of `disks` return without asking the runner, because an earlier one
-    /// failed. An older runner logs each request that it does not know. Meanwhile,
-    /// `network_trouble` and `mirror_support` do not ask it either.
-    skipped: AtomicU32,
     /// Whether the runner has announced a feature level below `FEATURE_LEVEL_MIN`.
     is_too_old: Arc<AtomicBool>,
 }
-
-/// How many calls of `disks` are skipped after one that got no answer.
-const SKIPPED_TESTS: u32 = 5;
 
 /// The connection to a program in the environment of a task. The program ends when this is dropped.
 pub struct ExecConnection {
@@ -80,7 +73,6 @@ impl RunnerHandle {
             places,
             location: place.clone(),
             node: node.clone(),
-            skipped: AtomicU32::new(0),
         }
     }
 
@@ -102,10 +94,10 @@ impl RunnerHandle {
     ) -> io::Result<Option<ExecConnection>> {
         let Some(permit) = self.places.try_acquire_arc() else { return Ok(None) };
         let stream = resident::connect(&self.runner).await?;
-        let (request, newer_flag) = match user {
-            _ if is_detached => (Request::ExecDetached { order, user }, Some("--detach")),
-            Some(user) => (Request::ExecAs { order, user }, Some("--user")),
-            None => (Request::Exec(order), None),
+        let request = match user {
+            _ if is_detached => Request::ExecDetached { order, user },
+            Some(user) => Request::ExecAs { order, user },
+            None => Request::Exec(order),
         };
         frame::send(&mut &stream, &request).await?;
         match frame::receive(&mut &stream).await? {
@@ -115,13 +107,6 @@ impl RunnerHandle {
             Some(ExecOutput::Refused(reason)) => {
                 Err(io::Error::new(ErrorKind::InvalidInput, reason))
             }
-            // An older runner closes the connection if it does not know the request.
-            None => Err(match newer_flag {
-                Some(flag) => io::Error::other(format!(
-                    "it may be too old for `{flag}`; `disco upgrade` replaces it"
-                )),
-                None => ErrorKind::UnexpectedEof.into(),
-            }),
             _ => Err(ErrorKind::UnexpectedEof.into()),
         }
     }
@@ -163,24 +148,17 @@ impl RunnerHandle {
     }
 
     /// Asks the runner for the state of its disks. The list is empty if the runner is not running
-    /// or is too old.
+    /// or does not answer.
     pub(crate) async fn disks(&self) -> Vec<DiskState> {
         let Ok(stream) = resident::connect(&self.runner).await else { return Vec::new() };
-        // Ask less often after a failure: an older runner logs each request that it does not know.
-        if self.skipped.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
-            return Vec::new();
-        }
-        ask(&stream, &Request::Disks)
-            .await
-            .inspect_err(|_| self.skipped.store(SKIPPED_TESTS, Relaxed))
-            .unwrap_or_default()
+        ask(&stream, &Request::Disks).await.unwrap_or_default()
     }
 
     /// Asks the runner for the tasks' memory use and for recent out-of-memory kills. The report is
     /// empty if the runner is not running.
     ///
     /// # Errors
-    /// The runner is too old for this request.
+    /// The runner closes the connection.
     pub(crate) async fn memory(&self) -> io::Result<MemoryReport> {
         match resident::connect(&self.runner).await {
             Ok(stream) => ask(&stream, &Request::Memory).await,
@@ -189,12 +167,9 @@ impl RunnerHandle {
     }
 
     /// Asks the runner for any problem with the containers' network. Also returns `None` if the
-    /// runner is not running or is too old.
+    /// runner is not running or does not answer.
     pub(crate) async fn network_trouble(&self) -> Option<String> {
         let stream = resident::connect(&self.runner).await.ok()?;
-        if self.skipped.load(Relaxed) != 0 {
-            return None;
-        }
         ask(&stream, &Request::NetworkTrouble).await.ok()?
     }
 
@@ -207,9 +182,6 @@ impl RunnerHandle {
             return Some(disco_runner::mirror::support());
         }
         let stream = resident::connect(&self.runner).await.ok()?;
-        if self.skipped.load(Relaxed) != 0 {
-            return None;
-        }
         ask(&stream, &Request::MirrorSupport).await.ok()
     }
 
@@ -397,7 +369,7 @@ impl RunnerHandle {
         self.is_service
     }
 
-    /// Whether the runner is older than 0.2.0, so that it starts no task.
+    /// Whether the runner is older than 0.4.0, so that it starts no task.
     pub(crate) fn is_too_old(&self) -> bool {
         self.is_too_old.load(Relaxed)
     }

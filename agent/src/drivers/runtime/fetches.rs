@@ -13,7 +13,7 @@ use async_channel::{Receiver, Sender};
 use async_io::Timer;
 use disco_model::{
     base::digest::Digest,
-    cluster::program::UPGRADE_WITH_REBOOT,
+    cluster::program::HOW_TO_UPGRADE,
     io::Input,
     projects::secret::SecretValue,
     services::{
@@ -47,7 +47,7 @@ const STEP: u8 = 20;
 
 /// Returns why a runner below `FEATURE_LEVEL_MIN` starts no task.
 pub(super) fn old_runner_message() -> String {
-    format!("the runner (the process that runs tasks) is older than 0.2.0: {UPGRADE_WITH_REBOOT}")
+    format!("the runner (the process that runs tasks) is older than 0.4.0: {HOW_TO_UPGRADE}")
 }
 
 pub(crate) struct Fetches {

@@ -81,8 +81,8 @@ impl End {
             cluster: ClusterId(1),
             volumes_device: None,
             has_memory_guard: false,
-            knows_exiting: false,
-            knows_written_files: false,
+            knows_exiting: true,
+            knows_written_files: true,
             share: Default::default(),
         };
         let place = RunnerLocation {

@@ -1,8 +1,8 @@
-//! Tests what a node does with the tasks and the processes of releases before 0.2.0.
+//! Tests what a node does with the tasks and the processes of releases before 0.4.0.
 
 use crate::process_runtime::rig::{Ground, Rig, fresh_node, lives, on_a_node, shell};
 use disco_model::{
-    cluster::program::{FEATURE_LEVEL_MIN, UPGRADE_WITH_REBOOT},
+    cluster::program::{FEATURE_LEVEL_MIN, HOW_TO_UPGRADE},
     services::{
         runner::{Reply, Request, SOCKET},
         task::{SHUT_DOWN, TaskEvent},
@@ -50,7 +50,7 @@ fn a_task_that_an_old_release_has_started_is_restarted_once_and_never_runs_twice
 }
 
 #[test]
-fn a_runner_starts_tasks_only_if_it_is_of_0_2_0_or_later() {
+fn a_runner_starts_tasks_only_if_it_is_of_0_4_0_or_later() {
     for feature_level in [FEATURE_LEVEL_MIN - 1, FEATURE_LEVEL_MIN] {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let tasks = folder.path().join("tasks");
@@ -65,13 +65,13 @@ fn a_runner_starts_tasks_only_if_it_is_of_0_2_0_or_later() {
             let (mut runner, _) = listener.accept().await.expect("the daemon connects");
             let hello = frame::receive(&mut runner).await.expect("the daemon greets");
             assert!(matches!(hello, Some(Request::Hello(_))), "{hello:?}");
-            let greeting = Reply::AllFound { has_leases: true, keeps_files: true, feature_level };
+            let greeting = Reply::AllFound { has_leases: true, feature_level };
             frame::send(&mut runner, &greeting).await.expect("the daemon reads");
 
             if feature_level < FEATURE_LEVEL_MIN {
                 let (_, event) = rig.event().await;
                 let TaskEvent::NotStarted { reason } = event else { panic!("{event:?}") };
-                assert!(reason.contains(UPGRADE_WITH_REBOOT), "{reason}");
+                assert!(reason.contains(HOW_TO_UPGRADE), "{reason}");
             } else {
                 let call = frame::receive(&mut runner).await.expect("the daemon calls");
                 assert!(matches!(call, Some(Request::Call { .. })), "{call:?}");
@@ -85,7 +85,7 @@ fn refuses_to_start(daemon: &Daemon, mut command: Command, process: &str) {
     let status = command.stderr(daemon.log_file()).status().expect("discod starts");
     let said = daemon.log();
     assert_eq!(status.code(), Some(2), "{said}");
-    assert!(said.contains(process) && said.contains(UPGRADE_WITH_REBOOT), "{said}");
+    assert!(said.contains(process) && said.contains(HOW_TO_UPGRADE), "{said}");
 }
 
 #[test]

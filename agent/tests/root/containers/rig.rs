@@ -295,8 +295,8 @@ impl Ground {
             cluster,
             volumes_device,
             has_memory_guard: false,
-            knows_exiting: false,
-            knows_written_files: false,
+            knows_exiting: true,
+            knows_written_files: true,
             share: Default::default(),
         }));
         while let Reply::Found { order, event } = rig.receive() {
@@ -449,8 +449,13 @@ impl Rig {
     pub fn event(&mut self) -> (u64, TaskEvent) {
         loop {
             match self.receive() {
-                // The runner reports `Listening` whenever a program opens a port.
-                Reply::Task { event: TaskEvent::Listening(_), .. } | Reply::Done(_) => {}
+                // The runner reports `Listening` whenever a program opens a port. `Exiting` and
+                // `FileWritten` have no fixed place among the other events either.
+                Reply::Task {
+                    event: TaskEvent::Listening(_) | TaskEvent::Exiting | TaskEvent::FileWritten(_),
+                    ..
+                }
+                | Reply::Done(_) => {}
                 Reply::Task { number, event } => return (number.0, event),
                 other => panic!("expected an event, got {other:?}"),
             }

@@ -1,7 +1,6 @@
 //! Requests about one of the projects that share a cluster.
 //!
-//! Nodes of an older release know only one project, now called the first project. So that they keep
-//! working, requests about that project use the old message types, which have no project field.
+//! Requests about the first project use the message types that have no project field.
 
 use super::{CallError, Client, ErrorCode};
 use disco_model::{projects::project::ProjectName, refusal::RefusalReason};

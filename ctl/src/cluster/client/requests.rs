@@ -283,15 +283,11 @@ impl Client {
     /// Like `usage`, but also asks the devices, which costs their traffic and may take long. `node`
     /// is the id of the only node to ask, or empty.
     pub async fn usage_with_devices(&mut self, node: &str) -> Result<v1::UsageReply, CallError> {
-        let mut reply = self
-            .call_with_timeout(DEVICE_USAGE_TIMEOUT, worth_another_try, |mut grpc| {
-                let request = v1::UsageRequest { with_devices: true, node: node.to_owned() };
-                async move { grpc.usage(request_with_timeout(request, DEVICE_USAGE_TIMEOUT)).await }
-            })
-            .await?;
-        // An older release answers for all nodes.
-        reply.nodes.retain(|it| node.is_empty() || it.node == node);
-        Ok(reply)
+        self.call_with_timeout(DEVICE_USAGE_TIMEOUT, worth_another_try, |mut grpc| {
+            let request = v1::UsageRequest { with_devices: true, node: node.to_owned() };
+            async move { grpc.usage(request_with_timeout(request, DEVICE_USAGE_TIMEOUT)).await }
+        })
+        .await
     }
 
     /// Asks a node to resolve the service's image name in the registry, to find the newest image
@@ -403,22 +399,17 @@ impl Client {
     }
 
     /// Uploads a discod binary to a manager, which passes it on to the nodes during an upgrade.
-    /// `compresses` must be false for a manager of release 0.2.0 or earlier.
-    pub async fn keep_program(
-        &mut self,
-        sha256: &str,
-        bytes: &[u8],
-        compresses: bool,
-    ) -> Result<(), CallError> {
+    pub async fn keep_program(&mut self, sha256: &str, bytes: &[u8]) -> Result<(), CallError> {
         const PIECE_BYTES: usize = 32 * 1024;
         let first = v1::ProgramPiece {
             sha256: sha256.to_owned(),
             total: bytes.len() as u64,
             ..Default::default()
         };
-        let rest = bytes.chunks(PIECE_BYTES).map(|piece| {
-            let data = if compresses { deflate(piece) } else { piece.to_vec() };
-            v1::ProgramPiece { data, is_deflated: compresses, ..Default::default() }
+        let rest = bytes.chunks(PIECE_BYTES).map(|piece| v1::ProgramPiece {
+            data: deflate(piece),
+            is_deflated: true,
+            ..Default::default()
         });
         let pieces: Arc<Vec<v1::ProgramPiece>> =
             Arc::new(std::iter::once(first).chain(rest).collect());

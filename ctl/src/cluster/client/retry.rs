@@ -4,7 +4,7 @@ use super::{
     ATTEMPT_TIMEOUT, CallError, Client, ConnectionHint, Key, is_not_a_manager, slow_nodes, tunnels,
 };
 use crate::terminal::message::ErrorCode;
-use disco_model::cluster::program::UPGRADE_WITH_REBOOT;
+use disco_model::cluster::program::HOW_TO_UPGRADE;
 use proto::{
     Channel, TransportError, v1::disco_client::DiscoClient, wire::refusal::RefusalCode,
     with_timeout,
@@ -136,7 +136,7 @@ impl Client {
         if is_not_a_manager(status) {
             // The certificates of the oldest managers do not state their role.
             reason += "; it is a worker, or its release is too old: in that case, ";
-            reason += UPGRADE_WITH_REBOOT;
+            reason += HOW_TO_UPGRADE;
         }
         round.failures.push((address.to_owned(), reason));
     }

@@ -58,18 +58,8 @@ const KEEPS_TRYING: &str = "the cluster keeps trying; `disco status` shows the p
 
 /// Returns a project's entry in the status: its current version, the version that the leader has
 /// loaded, and any error of its script. An unknown project gets an empty entry.
-///
-/// Nodes of an older release list no projects, and report these fields only for the first project.
 pub fn script_of(status: &v1::Status, project: &ProjectName) -> v1::Project {
-    let legacy_state = || v1::Project {
-        version: status.script_version,
-        applied: status.script_applied,
-        error: status.script_error.clone(),
-        ..Default::default()
-    };
-    let reported = status.projects.iter().find(|reported| reported.name == project.name()).cloned();
-    reported
-        .unwrap_or_else(|| if project.is_first() { legacy_state() } else { v1::Project::default() })
+    status.projects.iter().find(|it| it.name == project.name()).cloned().unwrap_or_default()
 }
 
 /// Waits until the leader has run the project's script, cluster.js, and returns the status at that

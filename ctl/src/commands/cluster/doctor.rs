@@ -408,7 +408,7 @@ has_run_out: problems.any(|problem| matches!(problem, Problem::NodeOutOfMemory {
 }
 
 /// Returns the numbers of a version like `0.2.0 (commit, target)`.
-fn release_number(version: &str) -> Vec<u32> {
+pub(super) fn release_number(version: &str) -> Vec<u32> {
     version.split(['.', ' ', '-']).map_while(|part| part.parse().ok()).collect()
 }
 

@@ -4,7 +4,7 @@
 //! When it shrinks, the leader terminates a drained machine first.
 
 use crate::{
-    cluster::{access::logins, node_count},
+    cluster::{access::logins, client::feature_level, node_count},
     commands::{
         session::ClusterSession,
         volumes::{backup, retire, ties},
@@ -19,7 +19,6 @@ use crate::{
         text::plain,
     },
 };
-use disco_core::logic::levels;
 use proto::{
     states::NodeState,
     v1::{self, write_request::Op},
@@ -48,6 +47,7 @@ pub(in crate::commands) async fn run(
     }
 
     let status = ties::fresh_status(&mut session.client).await.context(CANNOT_REPLACE)?;
+    feature_level::check(&status)?;
     let targets = select_instances(&status, &ids)?;
     for (_, node) in &targets {
         Folders::on(&status, node).check(&mut session.client).await.context(CANNOT_REPLACE)?;
@@ -87,7 +87,7 @@ pub(in crate::commands) async fn run(
         let before = session.client.status(false).await.context(CANNOT_REPLACE)?;
         session
             .client
-            .write(growth(&before, desired_count + 1, node))
+            .write(growth(desired_count + 1, node))
             .await
             .context("cannot add a machine for the duration of the replacement")?;
         let undo_hint = format!(
@@ -106,14 +106,10 @@ pub(in crate::commands) async fn run(
     session.changed(&reply, format!("replaced {}", names.join(", ")))
 }
 
-/// Returns the request that grows the cluster to `nodes` nodes. If the cluster's release allows it,
-/// the request names the `old` node, so that the new machine can be launched in the same zone.
-fn growth(status: &v1::Status, nodes: u32, old: &v1::Node) -> Op {
-    if status.feature_level >= levels::REPLACED_NODES {
-        Op::ScaleToReplace(v1::ScaleToReplace { nodes, node: old.id.clone() })
-    } else {
-        Op::Scale(v1::ScaleRequest { nodes })
-    }
+/// Returns the request that grows the cluster to `nodes` nodes. It names the `old` node, so that the
+/// new machine can be launched in the same zone.
+fn growth(nodes: u32, old: &v1::Node) -> Op {
+    Op::ScaleToReplace(v1::ScaleToReplace { nodes, node: old.id.clone() })
 }
 
 /// Returns the ids and nodes of the instances to replace, after checking that each can be removed.

@@ -26,7 +26,6 @@ use std::{
     io::{self, ErrorKind, IsTerminal as _, Read, Write as _, stderr, stdin, stdout},
     time::Duration,
 };
-use tonic::Code;
 
 /// Bytes of input in one message.
 const PIECE: usize = 64 * 1024;
@@ -83,9 +82,6 @@ async fn detach(
     match exits_with_zero(&mut session, request).await {
         Ok(Some(true)) => Ok(Exit::Done),
         Ok(_) => Err(lost_connection()),
-        Err(CallError::Refused { code: Code::InvalidArgument, .. }) => {
-            Err(too_old_for("--detach", error_summary))
-        }
         Err(error) => Err(refusal(&mut session, &task, error, error_summary).await),
     }
 }
@@ -124,12 +120,6 @@ fn lost_connection() -> Failure {
         "it may have been killed, have finished, or still be running; check what it has done \
          before you repeat it",
     )
-}
-
-fn too_old_for(flag: &str, error_summary: &str) -> Failure {
-    Failure::negative(error_summary)
-        .because(format!("a node's release is too old for `{flag}`"))
-        .hint("run `disco upgrade`")
 }
 
 /// Converts a failed exec request into an error for the user, possibly with a suggestion for a
@@ -231,14 +221,10 @@ pub async fn attach(
         ..Default::default()
     };
     let (input, inputs) = async_channel::bounded(AHEAD);
-    let has_user = user.is_some();
 
     let mut outputs =
         match session.client.exec_through_outages(start_request(start, user), inputs).await {
             Ok(outputs) => outputs,
-            Err(CallError::Refused { code: Code::InvalidArgument, .. }) if has_user => {
-                return Err(too_old_for("--user", error_summary));
-            }
             Err(error) => return Err(refusal(&mut session, &task, error, error_summary).await),
         };
 

@@ -2,7 +2,7 @@
 
 use super::service;
 use crate::{
-    cluster::{rollout::scope, status_watch::StatusWatch},
+    cluster::{client::feature_level, rollout::scope, status_watch::StatusWatch},
     commands::{node_name, projects::selection, session::ClusterSession},
     terminal::{
         message::{Exit, Failure, FailureContext as _},
@@ -11,7 +11,6 @@ use crate::{
         text::{age, counted, plain},
     },
 };
-use disco_core::logic::levels;
 use proto::{
     states::{NodeState, TaskState},
     v1::{self, write_request::Op},
@@ -112,11 +111,7 @@ pub async fn restart(
     let mut before = selection::status(&mut session, service_args, false).await?;
     let node = find(&before, name_or_id)?.clone();
     let summary = plain(&format!("cannot restart on node {}", node.name));
-    if before.feature_level < levels::DEVICES {
-        return Err(Failure::negative(summary)
-            .because("the cluster's release is too old for `--node`")
-            .hint("run `disco upgrade`"));
-    }
+    feature_level::check(&before)?;
 
     let is_there =
         |service: &v1::Service| service.tasks.iter().any(|it| it.wanted && it.node == node.id);

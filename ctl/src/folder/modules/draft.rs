@@ -11,10 +11,8 @@ use crate::{
 };
 use disco_compose::{
     ServiceImage, Stack, mounts_of,
-    script::remove_prefixes,
     stored::{Findings, Manifest},
 };
-use disco_core::logic::levels;
 use disco_model::{
     base::digest::Digest,
     projects::{
@@ -22,7 +20,6 @@ use disco_model::{
         project::ProjectName,
         scope::{self, VersionScope},
     },
-    services::container::ADDED_OPTIONS,
     volumes::local_files::{FileList, LIST},
 };
 use proto::v1;
@@ -171,25 +168,6 @@ impl Draft {
             secrets.retain(|name, _| is_needed(name) || replaced.contains(name));
         }
         secrets
-    }
-
-    /// Returns the options in the Compose files that the cluster would ignore because its upgrade
-    /// is unfinished.
-    ///
-    /// `feature_level` is the cluster's. Each option in `ADDED_OPTIONS` has the lowest level that
-    /// supports it.
-    pub fn ignored_options(&self, feature_level: u32) -> Vec<&'static str> {
-        let services = || self.modules.stacks.iter().flat_map(|stack| &stack.services);
-        let newer = ADDED_OPTIONS.iter().filter(|option| option.feature_level > feature_level);
-        let mut ignored: Vec<&str> = newer
-            .map(|option| option.name)
-            .filter(|name| services().any(|(_, options)| options.contains_key(*name)))
-            .collect();
-        let mut publics = services().filter_map(|(_, options)| options.get("public").cloned());
-        if feature_level < levels::PATH_PREFIXES && publics.any(|mut it| remove_prefixes(&mut it)) {
-            ignored.push("public.prefix");
-        }
-        ignored
     }
 
     /// Returns the findings about the variables of the selected services.

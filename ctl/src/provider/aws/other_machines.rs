@@ -10,12 +10,11 @@ use super::{
     machine_choice, notes::AwsRecord, provider, zones,
 };
 use crate::{
-    cluster::client::TimeLimits,
+    cluster::client::{TimeLimits, feature_level},
     folder::setup,
     project::Project,
     terminal::{message::Failure, text::plain},
 };
-use disco_core::logic::levels;
 use disco_model::machines::instance::parameter::{SPOT, ZONES};
 use disco_provider::{
     AwsProvider,
@@ -30,9 +29,6 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// How long to wait for a leader if client.js asks for no change.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
-/// The lowest feature level that supports `cpu_credits`. An older leader would launch machines
-/// without that setting.
-const CPU_CREDITS_LEVEL: u32 = 11;
 
 /// Whether `args`, the arguments of `start_instance()` in client.js, ask for other machines than
 /// the `launch` parameters describe. An option that client.js leaves out does not count, so a
@@ -125,13 +121,7 @@ pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Fa
         project.progress.line("warning: make sure that the nodes' custom role may launch them");
     }
     let is_public = launch.contains_key(parameter::PUBLIC_ADDRESS);
-    if is_public && status.feature_level < levels::PUBLIC_ADDRESSES {
-        project.progress.line(
-            "warning: machines in this subnet need public addresses to reach AWS, which the \
-             cluster's release does not request; finish `disco upgrade`, and then run `disco \
-             instance replace`",
-        );
-    } else if is_public && !status.launch.contains_key(parameter::PUBLIC_ADDRESS) {
+    if is_public && !status.launch.contains_key(parameter::PUBLIC_ADDRESS) {
         project.progress.line(format!(
             "new machines get public addresses, without which they cannot reach AWS from this \
              subnet; {}",
@@ -151,9 +141,7 @@ fn choose_and_permit(
     args: &Value,
     status: &v1::Status,
 ) -> Result<AwsRecord, Failure> {
-    // Fail if client.js changes `cpu_credits`, but the cluster's release is too old for that
-    // option.
-    check_supports_cpu_credits(&record.parameters, args, status)?;
+    feature_level::check(status)?;
     let asks_for_other_machines = differs(&record.parameters, args);
     let manages_role = is_role_managed_by_disco(aws, &record);
     let ResolvedParameters { chosen, keeps_current_image } =
@@ -185,21 +173,6 @@ fn choose_and_permit(
             .map_err(failed("cannot let the nodes' role launch such machines"))?;
     }
     Ok(record)
-}
-
-/// Fails if `args`, the arguments of `start_instance()`, change the CPU credit mode in `launch`,
-/// but the cluster's release is too old for that. Its leader would silently launch machines without
-/// the mode.
-fn check_supports_cpu_credits(
-    launch: &BTreeMap<String, String>,
-    args: &Value,
-    status: &v1::Status,
-) -> Result<(), Failure> {
-    if changes_credits(launch, args) && status.feature_level < CPU_CREDITS_LEVEL {
-        return Err(Failure::negative("the cluster's release does not support `cpu_credits`")
-            .hint("run `disco upgrade` first, and finish the upgrade"));
-    }
-    Ok(())
 }
 
 /// Whether the nodes have the role that `disco` has created and maintains.

@@ -27,8 +27,8 @@ const SOON: Duration = Duration::from_secs(20);
 /// An administrator's certificate is valid for a little longer.
 const CERTIFICATE_LIFE: Duration = Duration::from_secs(360 * 24 * 3600);
 /// The releases from which there is no rolling upgrade.
-const BEFORE_0_2_0: [&str; 6] =
-    ["69c97c8", "f15b0fb3", "4d8bea39", "88f832cc", "5608299a", "d30103e3"];
+const BEFORE_0_4_0: [&str; 8] =
+    ["69c97c8", "f15b0fb3", "4d8bea39", "88f832cc", "5608299a", "d30103e3", "ee64c729", "da991214"];
 /// The fields that are not stored, but depend on the time or on running processes.
 const NOT_STORED: [&str; 6] = [
     "status.problems",
@@ -157,7 +157,7 @@ fn opens_whole(release: &str, changed: &[&str], check: fn(&Project)) {
         project.ok(&["secret", "rm", "disco backup"]);
     }
 
-    if BEFORE_0_2_0.contains(&release) {
+    if BEFORE_0_4_0.contains(&release) {
         needs_a_finished_upgrade(&project);
     }
     finish_upgrade(&project, changed);
@@ -269,10 +269,11 @@ fn open(release: &str) -> Project {
 /// Checks that a rolling upgrade and a deploy are refused, with the way out.
 fn needs_a_finished_upgrade(project: &Project) {
     let way = "stop the nodes, install this release's daemon and runner, reboot";
-    for words in [&["upgrade"][..], &["upgrade", "--back"], &["apply", "--yes"]] {
+    for words in [&["upgrade"][..], &["upgrade", "--back"], &["apply", "--yes"], &["logs"]] {
         let output = project.disco(words);
         let said = text(&output.stderr);
         assert!(!output.status.success() && said.contains(way), "{words:?}: {said}");
+        assert!(said.contains("first upgrade the nodes and their runners to 0.4.0"), "{said}");
     }
 
     // An earlier `disco` does not check this, so the node must.

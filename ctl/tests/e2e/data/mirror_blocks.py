@@ -8,11 +8,13 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable
+from pathlib import Path
 
 from mirror_rounds import Managers
 from rig.driver import refusal_of
 from rig.mirror_machines import Machine
 from rig.scene import same, says
+from rig.servers import Lan
 from rig.world import programs, run
 
 VOLUME_MIB, NOISE_MIB = 40, 26
@@ -116,13 +118,19 @@ def damage_mirror(nodes: Managers) -> None:
     nodes.mirror.sh(f"dd if=/dev/zero of={file} bs=4k seek={block} count=2 conv=notrunc,fsync")
 
 
+def upgrade_folders(lan: Lan) -> list[Path]:
+    """The folders with the programs of 0.4.0, and with this build's, which cannot run beside an older release."""
+    return [Path(os.environ["DISCO_BETWEEN"].split(":")[-1]), lan.folder.parent / "bin"]
+
+
 def upgrade_programs(nodes: Managers) -> None:
-    os.environ["DISCO_BIN"] = str(nodes.lan.folder.parent / "bin")
-    nodes.third.shut_down()
-    nodes.third.boot()
-    for machine in nodes.machines:
-        until_in_step(nodes)
-        machine.upgrade()
+    for number, folder in enumerate(upgrade_folders(nodes.lan)):
+        os.environ["DISCO_BIN"] = str(folder)
+        nodes.third.shut_down()
+        nodes.third.boot()
+        for machine in nodes.machines:
+            until_in_step(nodes)
+            machine.upgrade(number)
 
 
 def finish_and_choose(nodes: Managers) -> None:
@@ -153,7 +161,7 @@ def upgraded_and_killed(nodes: Managers) -> None:
     damage_mirror(nodes)
     upgrade_programs(nodes)
     until_in_step(nodes)
-    says(refusal_of(lambda: declare(nodes, mirrors=True, mib=2 * VOLUME_MIB)), "finish the upgrade first")
+    says(refusal_of(lambda: declare(nodes, mirrors=True, mib=2 * VOLUME_MIB)), "disco upgrade --finish")
     move = ("volume", "move", "db", nodes.third.name, "--yes")
     nodes.wait("a third node is refused", lambda: "must first be compared" in refusal_of(lambda: nodes.lan.disco(*move)))
     first = nodes.volume()["node"]

@@ -22,6 +22,7 @@ from rig.world import ROOT, Failed, eventually, programs, run
 
 SYSTEM = TOOLS / "server"
 SHELL_PORT = "23"
+# The programs of upgrades have this name, and their number after it. /var/lib/upgraded has the number of the one that runs.
 NEXT_PROGRAM = "usr/local/bin/discod.next"
 # The kernel's command line sets $name, $address and $gateway. `commit=30` is the setting of Ubuntu's cloud images.
 INIT = f"""#!/busybox sh
@@ -32,7 +33,8 @@ exec </dev/hvc0 >/dev/hvc0 2>&1
 $b dmesg -n 7
 $b mount -t ext4 /dev/vda /new && $b mount -t ext4 -o commit=30 /dev/vdb /new/var/lib || exit
 $b ip link set eth0 up && $b ip address add $address/24 dev eth0 && $b ip route add default via $gateway || exit
-[ -e /new/var/lib/upgraded ] && for to in bin lib/disco; do $b ln -f /new/{NEXT_PROGRAM} /new/usr/local/$to/discod; done
+[ -e /new/var/lib/upgraded ] && read n </new/var/lib/upgraded &&
+    for to in bin lib/disco; do $b ln -f /new/{NEXT_PROGRAM}$n /new/usr/local/$to/discod; done
 echo $name >/new/etc/hostname
 echo $name | $b md5sum | $b cut -c-32 >/new/etc/machine-id
 exec $b switch_root /new /lib/systemd/systemd --unit=multi-user.target --show-status=false
@@ -69,8 +71,8 @@ def make_disk(tree: Path, disk: Path) -> None:
     shutil.rmtree(tree)
 
 
-def make_system(folder: Path, next_program: Path | None) -> None:
-    """Makes what all machines boot from: `kernel`, `initrd` and `system`. `next_program`: for an upgrade."""
+def make_system(folder: Path, next_programs: list[Path]) -> None:
+    """Makes what all machines boot from: `kernel`, `initrd` and `system`. `next_programs`: for upgrades."""
     tree, first = folder / "tree", folder / "first"
     run("cp", "-r", SYSTEM, tree)
     packed = next(tree.glob("boot/vmlinuz-*")).read_bytes()
@@ -94,8 +96,8 @@ def make_system(folder: Path, next_program: Path | None) -> None:
         cp "$1" usr/local/bin; ln usr/local/bin/discod usr/local/lib/disco; ln -s /var/lib/disco.toml etc/disco
         for applet in $(bin/busybox --list); do [ -e bin/$applet ] || [ -e sbin/$applet ] || ln -sf busybox bin/$applet; done"""
     run("sh", "-ec", script, "-", programs() / "discod", cwd=tree)
-    if next_program:
-        shutil.copy(next_program, tree / NEXT_PROGRAM)
+    for number, program in enumerate(next_programs):
+        shutil.copy(program, tree / f"{NEXT_PROGRAM}{number}")
     make_disk(tree, folder / "system")
 
 
@@ -158,9 +160,10 @@ class Machine:
             raise Failed(f"`{script}` on {self.name}: {said}")
         return said.removesuffix("exit 0\n").strip()
 
-    def upgrade(self) -> None:
-        """Changes to the next program, also for later boots."""
-        self.sh(f"touch /var/lib/upgraded; sync; for to in bin lib/disco; do ln -f /{NEXT_PROGRAM} /usr/local/$to/discod; done")
+    def upgrade(self, number: int) -> None:
+        """Changes to the next program with that number, also for later boots."""
+        self.sh(f"echo {number} >/var/lib/upgraded; sync")
+        self.sh(f"for to in bin lib/disco; do ln -f /{NEXT_PROGRAM}{number} /usr/local/$to/discod; done")
         self.sh("systemctl restart disco-runner disco")
 
     def cut_power(self) -> None:

@@ -393,19 +393,6 @@ fn an_apply_after_a_restart_replaces_tasks_only_to_finish_the_delivery() {
         assert_eq!(declare(&mut cluster, declared), CommandOutcome::Done);
         assert_eq!(marks(&cluster), [true; 2]);
 
-        // An old runner gets no content, and the daemon can tell from what that runner stores.
-        let mut spec = cluster.service("a").spec().clone();
-        assert_eq!(spec.withheld_uploads(), []);
-        spec.withhold_restart_uploads();
-        assert_eq!(spec.withheld_uploads()[0].path, "./data");
-
-        // A restore of the cluster also removes the content, but withholds nothing.
-        let mut restored = cluster.service("a").spec().clone();
-        let mount = &mut restored.container.as_mut().expect("it has one").mounts[0];
-        let MountSource::Local(files) = &mut mount.source else { panic!("it is an upload") };
-        files.packed = None;
-        assert_eq!(restored.withheld_uploads(), []);
-
         // The services report what the node has not applied. Only then does the mark stay.
         let held =
             WithheldFiles { path: "./data".into(), count: 0, names: vec![], restart_limit: limit };

@@ -368,7 +368,7 @@ fn an_older_mirror_is_compared_once_and_writes_on_their_way_are_no_difference() 
 #[test]
 fn a_file_that_cannot_be_compared_is_a_problem_until_it_can() {
     let mut cluster = upgraded();
-    for (answer, why) in [(None, "its runner is of an earlier"), (Some(Err("EIO".into())), "EIO")] {
+    for (answer, why) in [(None, "it has sent no checksums"), (Some(Err("EIO".into())), "EIO")] {
         compare(
             &mut cluster,
             70,

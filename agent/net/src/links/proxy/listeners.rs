@@ -230,13 +230,6 @@ pub(in crate::links) async fn bind<S: From<OwnedFd> + AsFd + 'static>(
         bound => bound?,
     };
 
-    // An older runner ignores `only_ipv6` and also binds the IPv4 port, which the task needs.
-    if only_ipv6 && !sockopt::ipv6_v6only(&socket)? {
-        return Err(io::Error::other(
-            "the runner is too old to open the port for IPv6: run `disco upgrade`",
-        ));
-    }
-
     if !is_udp {
         // A pool may open all its connections at once. The kernel lowers this backlog to its own
         // limit.

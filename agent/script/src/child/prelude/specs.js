@@ -43,6 +43,7 @@
 
   /** The services of a stack by their names in the cluster, with the second argument of cluster.stack(). */
   function services_of(stack, options) {
+    // Releases up to 0.4.0 have stored some options in sections of their own.
     const services = new Map(Object.entries(stack.services).map(([name, spec]) => [name, { ...spec, ...stack.later?.[name], ...stack.kind_10?.[name], ...stack.kind_11?.[name], ...stack.kind_12?.[name], ...stack.kind_14?.[name] }]));
     // A script may have changed the policy in `stack.services`.
     for (const spec of (stack.auto_restart ?? []).map((name) => services.get(name))) if (spec?.restart?.policy === "on-failure") spec.restart = { ...spec.restart, policy: "auto" };

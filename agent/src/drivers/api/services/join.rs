@@ -18,6 +18,7 @@ use disco_model::{
         codec,
         limits::{ADDRESS_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX},
     },
+    cluster::program::FEATURE_LEVEL_MIN,
     cluster::token::{PresentedToken, TokenKey},
     command::JoiningNode,
     query::{Answer, JoinAdmission, Principal, Request as Ask},
@@ -114,12 +115,15 @@ impl Api {
     /// the node's id is derived from that key. `session` identifies the TLS connection for which
     /// the joining node signed the request.
     pub fn joining(&self, request: v1::JoinRequest, session: &[u8]) -> Result<Ask, Status> {
-        let Some(signed) = request.signed else {
-            let why = "this node's discod is older than the cluster's, and does not sign its \
-                       request; install the cluster's release";
-            return Err(refuse("too_old", why));
+        let too_old = || {
+            let why = "this node's discod is older than 0.4.0; install the cluster's release";
+            refuse("too_old", why)
         };
-        let (token, request) = self.check_signed(signed, session)?;
+        // The oldest releases do not sign their request.
+        let (token, request) = self.check_signed(request.signed.ok_or_else(too_old)?, session)?;
+        if request.feature_level < FEATURE_LEVEL_MIN {
+            return Err(too_old());
+        }
 
         let bounded = [
             ("name", request.name.len(), NAME_BYTES_MAX),

@@ -159,6 +159,7 @@ impl Peer for PeerService {
 
         let known_edition = request.get_ref().known_edition;
         let report = from_proto::report(request.into_inner(), from)?;
+        self.0.check_node_release(report.feature_level).await?;
         match self.0.replica.ask(Principal::Node(from), Ask::Report(report)).await {
             Answer::Reported {
                 leader,
@@ -174,9 +175,8 @@ impl Peer for PeerService {
                 // `known_edition` works like an HTTP ETag: it identifies the last reply that the
                 // caller has, so that an unchanged reply need not be sent again. The lease (how
                 // long the caller may run tasks that can fail over) is sent separately, so that the
-                // orders can stay unchanged. A node of release 0.2.0 knows no editions, and expects
-                // its lease in the orders.
-                let lease = if known_edition.is_some() { orders.lease.take() } else { None };
+                // orders can stay unchanged.
+                let lease = orders.lease.take();
                 let reply = to_proto::report_reply(
                     leader,
                     leader_address,
@@ -205,7 +205,6 @@ impl Peer for PeerService {
                     _ => reply,
                 }))
             }
-            // A node with an earlier release treats this answer like a failed report.
             Answer::Leaderless { members, log } => Ok(Response::new(v1::ReportReply {
                 managers: to_proto::peers(members),
                 log: codec::encode(&log),

@@ -283,7 +283,7 @@ async fn run(
         secrets: api.replica.task_secrets(task).await.map_err(refusal::into_status)?,
     };
 
-    // Choose the error code for a failed start. A client that has used newer options takes
+    // Choose the error code for a failed start. `disco` 0.4.0, if it has used options, takes
     // `invalid` to mean that the node is too old for them, so it must get another code.
     let error_code = if options == ExecOptions::default() { "invalid" } else { "not_found" };
     let connection = match api.runner.start(order, options).await {

@@ -33,7 +33,7 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// How long a node may take to begin its answer, and to send each block.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
@@ -291,9 +291,5 @@ impl NodeSource {
 
 /// Returns the message for the client about a node whose history cannot be read.
 fn explain(error: Status) -> String {
-    match error.code() {
-        Code::Unimplemented => "it has an older release, which keeps no history".into(),
-        code if error.message().is_empty() => code.to_string(),
-        _ => error.message().into(),
-    }
+    if error.message().is_empty() { error.code().to_string() } else { error.message().into() }
 }

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     args::table::TopHistoryArgs,
-    cluster::client::{CallError, Client},
+    cluster::client::Client,
     commands::{
         services::{on_node, service},
         session::ClusterSession,
@@ -24,7 +24,6 @@ use disco_model::base::{duration::DAY_MS, limits};
 use proto::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use tonic::Code;
 
 const CANNOT: &str = "cannot show the history of services";
 
@@ -109,15 +108,7 @@ async fn receive(
     client: &mut Client,
     request: &v1::HistoryRequest,
 ) -> Result<(v1::HistoryReply, Vec<NodeHistory>), Failure> {
-    let mut replies = client.usage_history(request).await.map_err(|error| match error {
-        CallError::Refused { code: Code::Unimplemented, coded: error_code, .. } => {
-            Failure::negative(CANNOT)
-                .coded(error_code)
-                .because("the node has an older release, which keeps no history")
-                .hint("run `disco upgrade`; the history begins then")
-        }
-        error => error.failure(CANNOT),
-    })?;
+    let mut replies = client.usage_history(request).await.map_err(|error| error.failure(CANNOT))?;
 
     let mut nodes = BTreeMap::<(String, String), NodeHistory>::new();
     let stream_error = |status: tonic::Status| Failure::negative(CANNOT).because_of(&status);

@@ -65,6 +65,7 @@ pub async fn run(
         redirect_file: Mutex::default(),
     });
     site.read_status(&mut session).await.context(CANNOT_SHOW)?;
+    crate::cluster::client::feature_level::check(&site.cluster().status)?;
     site.read_details(&mut session.client).await;
 
     let url = format!("http://{address}/{}/", site.secret);

@@ -31,10 +31,6 @@ pub(super) async fn record_release(
     (status, servers): (&v1::Status, &[&v1::Node]),
     args: &UpgradeArgs,
 ) -> Result<bool, Failure> {
-    // Until an upgrade to 0.4.0 is finished, there can be no device.
-    if status.feature_level < disco_core::logic::levels::DEVICES {
-        return Ok(false);
-    }
     let devices = Vec::from_iter(status.nodes.iter().filter(|node| node.is_device()));
     let tokens = token::all(&mut session.client, false).await.context(WHAT)?;
     let has_cards =

@@ -18,11 +18,12 @@ use crate::{
     },
     provider::site_of,
     terminal::{
-        message::{Exit, Failure, FailureContext as _},
+        message::{ErrorCode, Exit, Failure, FailureContext as _},
         progress::Progress,
         prompt::ask,
     },
 };
+use disco_model::cluster::program::HOW_TO_UPGRADE;
 use node::{Target, end_trial, program_status, replace};
 use proto::{
     states::NodeState,
@@ -69,7 +70,10 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
     };
     for node in in_order(&status) {
         match program_status(&mut session.client, node, "").await {
-            Ok(running) => inspected.push((node, running)),
+            Ok(running) => {
+                check_release(&node.name, &running.version)?;
+                inspected.push((node, running));
+            }
             Err(failure) if node.cannot_be_called => skip(node, failure),
             Err(failure) => return Err(failure),
         }
@@ -113,6 +117,19 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
         name_opened_ports(&mut session).await;
     }
     session.changed(&v1::WriteReply::default(), message)
+}
+
+/// Fails if `version`, which the node `name` runs, is older than 0.4.0. A worker can have missed an
+/// upgrade that the cluster has finished.
+fn check_release(name: &str, version: &str) -> Result<(), Failure> {
+    let number = super::doctor::release_number(version);
+    if number.is_empty() || number >= vec![0, 4] {
+        return Ok(());
+    }
+    Err(Failure::negative(WHAT)
+        .coded(ErrorCode::own("too_old"))
+        .because(format!("node {name} runs a release before 0.4.0"))
+        .hint(HOW_TO_UPGRADE))
 }
 
 /// What an upgrade has to do.
@@ -398,6 +415,19 @@ impl Programs {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_node_before_0_4_0_is_refused() {
+        for (version, is_refused) in [
+            ("0.1.0", true),
+            ("0.3.0 (da991214, x86_64-unknown-linux-musl)", true),
+            ("0.4.0 (debug build, x86_64-unknown-linux-gnu)", false),
+            ("0.10.0", false),
+            ("1.0.0-rc1", false),
+        ] {
+            assert_eq!(check_release("n2", version).is_err(), is_refused, "{version}");
+        }
+    }
 
     #[test]
     fn the_leader_is_upgraded_last_and_absent_nodes_are_skipped() {

@@ -224,16 +224,7 @@ async fn send_missing(
     if reply.manager_has {
         return Ok(false);
     }
-    // Upload the binary for the manager to keep. `manager_inflates` means that it accepts a
-    // compressed upload.
-    let mut sent =
-        client.keep_program(&program.sha256, &program.bytes, reply.manager_inflates).await;
-    // The client may have switched to another manager meanwhile, which may be too old for
-    // compression. So if a manager has rejected the upload, send it again uncompressed. If no
-    // manager has answered at all, that would not help.
-    if reply.manager_inflates && sent.as_ref().is_err_and(|error| !error.is_unanswered()) {
-        sent = client.keep_program(&program.sha256, &program.bytes, false).await;
-    }
+    let sent = client.keep_program(&program.sha256, &program.bytes).await;
     sent.context("cannot send the new binary")?;
     Ok(true)
 }

@@ -27,7 +27,6 @@ use crate::{
         progress::Progress,
     },
 };
-use disco_core::logic::levels;
 use disco_model::{
     base::codec,
     problem::Problem,
@@ -452,9 +451,7 @@ pub(super) async fn retry_certificates(
 ) -> Result<(), Failure> {
     let is_awaited =
         |certificate: &v1::Certificate| !certificate.problem.is_empty() || !certificate.is_valid();
-    if status.certificates.iter().any(is_awaited)
-        && status.feature_level >= levels::CERTIFICATE_RETRIES
-    {
+    if status.certificates.iter().any(is_awaited) {
         client.change(project, Change::CertificatesRetry(v1::Done {})).await.context(CANNOT)?;
     }
     Ok(())

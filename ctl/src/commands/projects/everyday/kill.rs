@@ -65,8 +65,7 @@ pub async fn run(
 async fn send(session: &mut ClusterSession, task: &str, signal: u32) -> Result<(), Failure> {
     let error_context = format!("cannot send a signal to {task}");
 
-    // A node of an earlier release ignores `signal` and runs the command instead. `false` is
-    // harmless, and its exit code reveals that this has happened.
+    // A request with a signal starts no program, so the command is only a placeholder.
     let start = v1::ExecStart {
         task: task.into(),
         command: vec!["false".into()],
@@ -78,9 +77,7 @@ async fn send(session: &mut ClusterSession, task: &str, signal: u32) -> Result<(
         session.client.exec(Input::Start(start), inputs).await.context(&error_context)?;
     match outputs.message().await {
         Ok(Some(v1::ExecOutput { output: Some(Output::ExitCode(0)) })) => Ok(()),
-        Ok(_) => Err(Failure::negative(error_context)
-            .because("its node's release is too old for that")
-            .hint("run `disco upgrade` to upgrade the nodes")),
+        Ok(_) => Err(Failure::negative(error_context).because("its node has not confirmed it")),
         Err(status) => Err(Failure::negative(error_context).because_of(&status)),
     }
 }

@@ -157,11 +157,9 @@ fn pass_checksums(
         Ok(reply) if reply.status.link != MirrorLink::Connected && !comparison.is_mirror_behind => {
             return;
         }
-        // The runner is the node's process that manages volumes. An old one sends no checksums.
-        Ok(reply) => reply
-            .checksums
-            .take()
-            .unwrap_or_else(|| Err("its runner is of an earlier release".into())),
+        Ok(reply) => {
+            reply.checksums.take().unwrap_or_else(|| Err("it has sent no checksums".into()))
+        }
         Err(error) => Err(error.clone()),
     };
     comparison.handle_checksums(node, checksums, now);

@@ -257,15 +257,10 @@ impl ClockTracker {
         recent.map(|(node, _)| *node).collect()
     }
 
-    /// The time that most voters' clocks show, if most agree. Voters with older builds do not send
-    /// their time, so they count as if they agreed with this node.
+    /// The time that most voters' clocks show, if most agree.
     fn agreed_ms(&self, state: &State, config: &Config, raft: &LocalRaft, now: Now) -> Option<u64> {
         let voters = raft.consensus()?.membership().voters;
-        let wall = |member: &MemberId| {
-            let node = state.node_of_member(*member)?;
-            let runs_older_build = node.feature_level < levels::CLOCKS;
-            if runs_older_build { Some(now.wall) } else { self.wall_of(node.id, config, now) }
-        };
+        let wall = |member: &MemberId| self.wall_of(state.node_of_member(*member)?.id, config, now);
         let clocks =
             voters.iter().filter_map(wall).filter(|wall| *wall >= CLOCKS_SET_SINCE_MS).collect();
         agreement(clocks, voters.len() / 2 + 1)

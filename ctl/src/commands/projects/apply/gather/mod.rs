@@ -25,11 +25,10 @@ use crate::{
     review::{Command, Consent, Guard, Intent, Line, Plan, guards},
     terminal::{
         compact,
-        message::{ErrorCode, Failure, FailureContext as _},
+        message::{Failure, FailureContext as _},
         text::plain,
     },
 };
-use disco_core::logic::levels;
 use disco_model::projects::project::ProjectName;
 use proto::v1::{self, project_write::Change};
 use std::collections::BTreeSet;
@@ -72,12 +71,6 @@ impl Planner {
         session.shorten_names(&before);
         feature_level::check(&before)?;
 
-        // A cluster of an earlier release would stop a service for a named secret that is unset.
-        if !draft.scope.secret_keys.is_empty() && before.feature_level < levels::SECRET_NAMES {
-            return Err(Failure::negative("this cluster is too old for the `name` of a secret")
-                .coded(ErrorCode::own("too_old"))
-                .hint("run `disco upgrade` and `disco upgrade --finish`, or remove `name`"));
-        }
         intent.resets_options = session.context.call.flags.resets_options;
 
         // A version for the whole project removes what it lacks, but the files of `-f` may be only
@@ -269,7 +262,6 @@ impl Planner {
             return;
         }
 
-        plan.reply.warnings.extend(self.unsupported_options_warning());
         // The cluster cannot tell which of its earlier options have come from client.js.
         if !plan.kept_options.is_empty() {
             let client = std::fs::read_to_string(session.context.folder.join("client.js"));
@@ -321,21 +313,6 @@ impl Planner {
         // node. List those paths, because the user's local edits to them are not uploaded.
         plan.paths_not_uploaded =
             taken_over::kept_paths(client, context, &self.project, &self.draft).await;
-    }
-
-    /// Returns a warning if the Compose files use options that the cluster would ignore, because it
-    /// has not been fully upgraded to a release that supports them.
-    fn unsupported_options_warning(&self) -> Option<String> {
-        let cluster_feature_level = self.before.feature_level;
-        let ignored = self.draft.ignored_options(cluster_feature_level);
-        if ignored.is_empty() {
-            return None;
-        }
-        Some(format!(
-            "this cluster is too old for `{}`: run `disco upgrade` and `disco upgrade --finish`, \
-             and apply again",
-            ignored.join("`, `")
-        ))
     }
 
     /// Returns a warning if `plan` would replace a version that this folder has never seen, such as

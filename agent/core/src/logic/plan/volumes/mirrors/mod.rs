@@ -149,9 +149,7 @@ impl<'a> MirroredVolume<'a> {
             return false;
         }
 
-        let is_harmless = || self.would_resync_only_new_writes(input);
-        let is_waiting_pointless = || self.has_resync_begun() || self.is_comparison_impossible();
-        !is_harmless() && !is_waiting_pointless()
+        !self.would_resync_only_new_writes(input) && !self.has_resync_begun()
     }
 
     /// Returns whether a resync would send only the writes that the mirror has missed, which is
@@ -170,20 +168,6 @@ impl<'a> MirroredVolume<'a> {
             matches!(status.link, MirrorLink::Syncing | MirrorLink::Connected)
         };
         self.is_recorded_in_sync() || self.writer.is_some_and(is_linked)
-    }
-
-    /// Returns whether the files cannot be compared, because one of the nodes still runs release
-    /// 88f832cc, which cannot compute checksums. That node is upgraded only after the resync, so a
-    /// resync that waited for the comparison would wait forever.
-    fn is_comparison_impossible(&self) -> bool {
-        // The record gets a comparison only after all nodes have been upgraded.
-        if self.record.comparison.is_some() {
-            return false;
-        }
-
-        // Only the old release does not report whether the DRBD module is loaded.
-        let is_old_release = |status: &MirrorStatus| status.is_loaded.is_none();
-        self.writer.is_some_and(is_old_release) || self.mirror.is_some_and(is_old_release)
     }
 
     /// Returns whether the record says that the mirror has every acknowledged write.

@@ -165,25 +165,11 @@ fn request_drbd_module(
     };
     match status.is_loaded {
         Some(true) => Ok(true),
-        Some(false) => match failure {
+        _ => match failure {
             Some(error) => Err(format!("{name} cannot load the module `drbd`: {error}")),
             None => Ok(false),
         },
-        // Only a node of an earlier release does not say whether the module is loaded.
-        None => check_old_node_may_mirror(pair, node).map(|()| true),
     }
-}
-
-/// Checks whether `node`, which runs an earlier release, may be used for the mirrored volume. Such
-/// a node loads the DRBD module only when replication starts, and is assumed to succeed.
-///
-/// # Errors
-/// Mirroring has been postponed until two nodes confirm the module, which this node cannot do.
-fn check_old_node_may_mirror(pair: &MirroredVolume, node: &NodeRecord) -> Result<(), String> {
-    if pair.record.stage == MirrorStage::Postponed {
-        return Err(format!("the runner of {} is of an earlier release", node.name));
-    }
-    Ok(())
 }
 
 /// Chooses the best node for the mirror of `group`, other than the writer and `except`, which is
