@@ -55,6 +55,12 @@ impl v1::Service {
         Roll::parse(&self.roll).unwrap_or(Roll::Going)
     }
 
+    /// Whether the node with this id has a task of the service, or is recorded to have had one.
+    pub fn has_had_task_on(&self, node: &str) -> bool {
+        self.tasks.iter().any(|task| task.node == node)
+            || self.former_nodes.iter().any(|former| former == node)
+    }
+
     /// Parses the service's condition. A state that this build does not know counts as blocked: it
     /// is neither a success nor worth waiting for.
     pub fn condition(&self) -> Condition {

@@ -708,6 +708,7 @@ fn service(
         needs: required_services(record.spec()),
         has_worked: record.has_worked(),
         catching_up: record.is_catching_up(),
+        former_nodes: record.former_nodes.iter().flatten().map(ToString::to_string).collect(),
         late_nodes: record
             .late_nodes()
             .filter(|(id, late)| {

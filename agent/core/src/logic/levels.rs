@@ -207,10 +207,6 @@ pub(crate) const FIXED_ADDRESSES: u32 = 12;
 pub(crate) const FEWER_INTERRUPTIONS: u32 = 12;
 /// A version can give containers new mounted files while they keep their own files.
 pub(crate) const RESTARTS_WITH_FILES: u32 = 12;
-/// `disco instance replace` tells the leader which node departs.
-pub const REPLACED_NODES: u32 = 13;
-/// Every leader requests public addresses if the launch parameters say so.
-pub const PUBLIC_ADDRESSES: u32 = 13;
 /// The leader lets the `disco run` of a deploy certificate change the planned host name.
 pub const RUN_HOST_NAMES: u32 = 13;
 /// A failover restarts the services that were deployed after the backup of their database.
@@ -233,6 +229,8 @@ pub(crate) const BASELINES: u32 = 14;
 pub(crate) const FIRST_RESPONSES: u32 = 14;
 /// A new value of a secret runs the migrations of its users.
 pub(crate) const SECRET_MIGRATIONS: u32 = 14;
+/// A service records the servers that have had one of its tasks, and so may have its logs.
+pub(crate) const FORMER_NODES: u32 = 15;
 /// A stop records its login, and holds against the deploys of others.
 pub(crate) const STOP_AUTHORS: u32 = 14;
 /// A service that returns after its removal gets its former addresses.
@@ -247,11 +245,11 @@ pub(crate) const AUTO_RESTART: u32 = 14;
 /// The nodes store visitors' addresses, unless a service has `logs.addresses: false`.
 pub(crate) const STORED_ADDRESSES: u32 = 14;
 /// A route can match every path that begins with its own.
-pub const PATH_PREFIXES: u32 = 14;
+pub(crate) const PATH_PREFIXES: u32 = 14;
 /// An option that is deleted from cluster.js returns to its stored value or its default.
 pub(crate) const DELETED_OPTIONS: u32 = 14;
 /// A deploy is refused if the `name` of an external secret would replace a value by an unset one.
-pub const SECRET_NAMES: u32 = 14;
+pub(crate) const SECRET_NAMES: u32 = 14;
 /// A backup records that it has left out device files.
 pub(crate) const SKIPPED_DEVICES: u32 = 13;
 /// The state records a first import that did not finish, and no task starts on its volume.
@@ -278,7 +276,7 @@ pub(crate) const DUE_BACKUPS: u32 = 15;
 /// A repository records that its first backup is large, so that nothing waits for that backup.
 pub(crate) const LARGE_BACKUPS: u32 = 14;
 /// An apply, or a change of the authority, ends the wait after a failed certificate order.
-pub const CERTIFICATE_RETRIES: u32 = 14;
+pub(crate) const CERTIFICATE_RETRIES: u32 = 14;
 /// The volumes of one service are backed up in one pause.
 pub(crate) const SHARED_PAUSES: u32 = 14;
 /// A bind mount that several projects use belongs to the project that asks for its backups.

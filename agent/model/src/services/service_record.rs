@@ -117,6 +117,10 @@ pub struct ServiceRecord {
     /// level 9).
     #[n(32)]
     pub last_node: Option<NodeId>,
+    /// The servers that have had a task which the state has forgotten. They may still have its log
+    /// (feature level 15).
+    #[n(129)]
+    pub former_nodes: Option<Vec<NodeId>>,
     /// The service's ports that are already in use on a node, each with that node (feature level
     /// 9).
     #[n(33)]

@@ -112,6 +112,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         baseline: None,
         deploy: None,
         last_node: None,
+        former_nodes: None,
         ports_in_use: None,
     };
     let tasks = places.iter().enumerate().map(task).collect();

@@ -1,6 +1,10 @@
 //! Tests that `disco exec`, `disco run` and `disco logs` deliver all output, or fail.
 
 use crate::live_services::jobs::declare;
+use disco_os::{
+    process::ProcessRecord,
+    syscall::{SIGCONT, SIGSTOP},
+};
 use std::{
     fs::{self, File},
     io::{BufRead, BufReader, Read},
@@ -9,7 +13,7 @@ use std::{
     time::Duration,
 };
 use testkit::{
-    project::{Project, text},
+    project::{Project, name, text},
     wait::wait_until,
 };
 
@@ -84,6 +88,59 @@ fn a_line_outlives_a_busy_day_and_a_smaller_log_says_where_it_begins() {
     let warning = |args: &[&str]| text(&project.disco(args).stderr);
     assert!(warning(&["logs", "small"]).contains("no longer has all lines"));
     assert_eq!([warning(&["logs", "web"]), warning(&["logs", "small", "-n", "1"])], ["", ""]);
+    let newest = |count| warning(&["logs", "small", "--since", "1h", "-n", count]);
+    assert_eq!(newest("5"), "");
+    assert!(newest("500").contains("no longer has all lines"));
+    project.ok(&["destroy", "--yes"]);
+}
+
+#[test]
+fn an_absent_node_is_named_only_if_it_has_had_a_task() {
+    let project = Project::new();
+    let talker = |name: &str, node: &str| {
+        format!(
+            "cluster.service('{name}', {{ command: ['sh', '-c', 'echo hello; exec sleep 1000'],
+               place: {{ node: '{node}' }} }});"
+        )
+    };
+    let declare = |services: &str| {
+        declare(&project, services);
+        let client = fs::read_to_string(project.path().join("client.js")).expect("it is written");
+        project.write("client.js", &client.replace("scale(1)", "scale(3)"));
+    };
+    declare("");
+    project.ok(&["bootstrap", "--yes"]);
+    project.wait_for_managers(3, STALL);
+    let nodes = || project.status().unwrap_or_default()["nodes"].as_array().cloned();
+    let [stays, goes] = [true, false].map(|leads| {
+        let node = nodes().into_iter().flatten().find(|node| node["leader"] == leads);
+        node.expect("there are three nodes")
+    });
+    let [here, there] = [&stays, &goes].map(|node| node["name"].as_str().expect("it has a name"));
+    for moved_to in [there, here] {
+        declare(&(talker("fixed", here) + &talker("moved", moved_to)));
+        project.ok(&["apply", "--yes"]);
+    }
+    wait_until(STALL, "one task", || project.tasks("moved").len() == 1, || project.tell());
+
+    // The node first counts as present although it is silent, and then as lost. The provider would
+    // restart a killed daemon.
+    let address = goes["address"].as_str().and_then(|it| it.split(':').next());
+    let instance = project.instance_at(address.expect("it has an address"));
+    let daemon = ProcessRecord::of(project.pid(&name(&instance)).expect("the node runs"));
+    let daemon = daemon.expect("Linux has /proc").expect("the process runs");
+    daemon.signal(SIGSTOP).expect("this test made it");
+    let is_lost = || nodes().into_iter().flatten().any(|node| node["state"] == "lost");
+    for _ in 0..2 {
+        let [fixed, moved] = ["fixed", "moved"]
+            .map(|service| start(&project, &["logs", service], Stdio::null()))
+            .map(|reader| reader.wait_with_output().expect("it is our child"));
+        assert_eq!((fixed.status.success(), text(&fixed.stderr).as_str()), (true, ""));
+        let said = text(&moved.stderr);
+        assert!(moved.status.success() && said.contains(&format!("node {there}")), "{said}");
+        wait_until(STALL * 4, "the node to be lost", is_lost, || project.tell());
+    }
+    daemon.signal(SIGCONT).expect("this test made it");
     project.ok(&["destroy", "--yes"]);
 }
 

@@ -184,6 +184,7 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         baseline: None,
         deploy: None,
         last_node: None,
+        former_nodes: None,
         ports_in_use: None,
     };
     play.state.services.insert("web".into(), service);

@@ -288,6 +288,50 @@ fn an_update_that_fills_a_volume_cannot_migrate_first_and_says_so() {
 }
 
 #[test]
+fn a_new_major_version_of_postgres_on_a_new_volume_gets_one_true_warning() {
+    let database = |image: &str, image_volume: &str, volume: &str, path: &str| {
+        let mut spec = with("a", &[volume]);
+        let container = spec.container.as_mut().expect("it has one");
+        container.image.name = image.into();
+        container.image_volumes = Some(ImageVolumes::At(vec![image_volume.into()]));
+        container.mounts[0].path = path.into();
+        spec
+    };
+    for (old, new, needs_dump) in [
+        ("postgres:17.2", "postgres:18.1", true),
+        ("postgis/postgis:17-3.5", "postgis/postgis:18-3.5@sha256:0", true),
+        ("pgvector/pgvector:0.8.0-pg17", "pgvector/pgvector:0.8.0-pg18", true),
+        ("pgvector/pgvector:0.8.0-pg17", "pgvector/pgvector:1.0.0-pg17", false),
+        ("postgres:17.2", "postgres:17.3-alpine", false),
+        ("postgres:17.2", "postgres", false),
+        ("mariadb:10", "mariadb:11", false),
+    ] {
+        let cluster = running(database(old, "/pg/data", "data", "/pg/data"));
+        let plan = planned(&cluster, database(new, "/pg", "data18", "/pg"));
+        assert!(plan.contains("LEAVES this data behind") && !plan.contains("LOST"), "{plan}");
+        let advice = [plan.contains("from a dump"), plan.contains("disco volume rename")];
+        assert_eq!(advice, [needs_dump, !needs_dump], "{new}: {plan}");
+    }
+
+    // The old image had no `VOLUME` at the mount, so it may have written beside it.
+    let cluster = running(database("app:1", "/pg/data", "data", "/pg/cache"));
+    let plan = planned(&cluster, database("app:2", "/pg", "data18", "/pg"));
+    assert!(plan.contains("has written to /pg is LOST"), "{plan}");
+}
+
+#[test]
+fn a_service_remembers_the_servers_of_its_forgotten_tasks() {
+    let mut cluster = running(ServiceSpec { replicas: Replicas::Count(3), ..with("a", &[]) });
+    assert_eq!(cluster.service("web").former_nodes, None);
+    for program in ["b", "c"] {
+        cluster.run("web", with(program, &[]));
+    }
+    let mut former = cluster.service("web").former_nodes.clone().unwrap_or_default();
+    former.sort();
+    assert_eq!(former, [1, 2, 3].map(NodeId));
+}
+
+#[test]
 fn a_volume_of_the_image_that_moves_leaves_its_data_only_after_a_question() {
     let with_volume_at = |path: &str| {
         let mut spec = with("a", &[]);

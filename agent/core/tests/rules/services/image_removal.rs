@@ -87,6 +87,7 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         baseline: None,
         deploy: None,
         last_node: None,
+        former_nodes: None,
         ports_in_use: None,
     };
     play.state.services.insert("web".into(), web);

@@ -9,7 +9,7 @@ use crate::{
     cluster::client::Client,
     commands::{
         projects::deploy::task::{ATTEMPT_END_PREFIX, ATTEMPT_START_PREFIX},
-        services::logs::feed::{EVENTS_AHEAD, LogEvent, LogFeed, NEW_READERS_LEVEL},
+        services::logs::feed::{EVENTS_AHEAD, LogEvent, LogFeed},
     },
     render::services::name_of,
     terminal::{
@@ -84,7 +84,7 @@ impl LogViews {
                 View { shown, polled_at: Instant::now(), _reader: reader }
             }
         };
-        let mut reply = lock(&view.shown).to_json(after, &status.nodes);
+        let mut reply = lock(&view.shown).to_json(after, status);
         (reply["is_new"], reply["command"]) = (is_new.into(), command.into());
         views.insert(id, view);
         Ok(reply)
@@ -188,7 +188,8 @@ impl Shown {
     }
 
     /// Builds the reply to a tab that has received the first `after` lines.
-    fn to_json(&self, after: usize, nodes: &[v1::Node]) -> Value {
+    fn to_json(&self, after: usize, status: &v1::Status) -> Value {
+        let nodes = &status.nodes;
         let known = self.lines.len().saturating_sub(self.count.saturating_sub(after));
         let lines = self.lines.iter().skip(known).map(|line| {
             let text = log_text(&String::from_utf8_lossy(&line.text), Paint::on());
@@ -198,8 +199,11 @@ impl Shown {
         let mut troubles = Vec::from_iter(self.disconnected.clone());
         troubles.extend(self.unreadable.values().flatten().cloned());
         // A lost node without a task is not asked, but may have the lines of earlier tasks.
+        let service = status.services.iter().find(|it| it.name == self.selection.request.service);
         for node in nodes.iter().filter(|node| node.is(NodeState::Lost)) {
-            if self.unreadable.get(&node.id).is_none_or(Option::is_none) {
+            if service.is_some_and(|service| service.has_had_task_on(&node.id))
+                && self.unreadable.get(&node.id).is_none_or(Option::is_none)
+            {
                 troubles.push(format!("node {} is lost", node.name));
             }
         }
@@ -239,8 +243,8 @@ impl LogSelection {
         // This process reads the whole log (a `tail` of 0) if the nodes cannot pick the lines.
         let (tail, contains) = match commit {
             None if filter.is_empty() => (LOG_LINES, ""),
-            None if status.feature_level >= NEW_READERS_LEVEL => (LINES_MAX, filter.as_str()),
-            _ => (0, ""),
+            None => (LINES_MAX, filter.as_str()),
+            Some(_) => (0, ""),
         };
         // If the service no longer exists, ask all nodes for the logs that they still keep.
         let removed = status.services.iter().all(|listed| listed.name != service);
@@ -304,8 +308,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_view_names_the_lost_nodes() {
-        let lost = v1::Node { name: "n2".into(), state: "lost".into(), ..Default::default() };
+    fn a_view_names_the_lost_nodes_that_have_had_a_task() {
+        let status = |state: &str, former_node: &str| {
+            let (id, name) = ("2".to_owned(), "n2".to_owned());
+            let former_nodes = vec![former_node.to_owned()];
+            v1::Status {
+                nodes: vec![v1::Node { id, name, state: state.into(), ..Default::default() }],
+                services: vec![v1::Service {
+                    name: "web".into(),
+                    former_nodes,
+                    ..Default::default()
+                }],
+                ..Default::default()
+            }
+        };
         let line = v1::LogLine { text: "a line".into(), ..Default::default() };
         for (query, has_line) in
             [("service=web", false), ("service=web&filter=line", true), ("service=web", true)]
@@ -314,11 +330,10 @@ mod tests {
             if has_line {
                 shown.handle(LogEvent::Line(line.clone()));
             }
-            assert_eq!(
-                shown.to_json(0, std::slice::from_ref(&lost))["troubles"],
-                json!(["node n2 is lost"])
-            );
-            assert_eq!(shown.to_json(0, &[])["troubles"], json!([]));
+            let troubles =
+                |state, former| shown.to_json(0, &status(state, former))["troubles"].take();
+            assert_eq!(troubles("lost", "2"), json!(["node n2 is lost"]));
+            assert_eq!([troubles("lost", "1"), troubles("ready", "2")], [json!([]), json!([])]);
         }
     }
 

@@ -3,11 +3,8 @@
 use crate::commands::projects::selection;
 use crate::{
     args::table::LogsArgs,
-    cluster::client::join_all,
-    commands::{
-        services::logs::{self, feed::NEW_READERS_LEVEL},
-        session::ClusterSession,
-    },
+    cluster::client::feature_level,
+    commands::{services::logs, session::ClusterSession},
     terminal::message::{Exit, Failure},
 };
 
@@ -25,30 +22,6 @@ pub async fn run(
         return Err(selection::none());
     }
 
-    // One stream carries the output of all services, unless the cluster may have older nodes.
-    if status.feature_level >= NEW_READERS_LEVEL {
-        return logs::run_for_all(session, &logs_args, &status).await;
-    }
-
-    // These names already include their project. A leading slash marks a name as absolute, so that
-    // the current project's prefix is not added again.
-    let readers = Vec::from_iter(selection::names(&status).iter().map(|name| {
-        print(session.fork(), LogsArgs { service: format!("/{name}"), ..logs_args.clone() })
-    }));
-    let mut results = Vec::new();
-    if logs_args.follow {
-        results = join_all(readers).await;
-    } else {
-        for reader in readers {
-            results.push(reader.await);
-        }
-    }
-    Ok(if results.contains(&false) { Exit::No } else { Exit::Done })
-}
-
-/// Prints one service's log, or the error that prevents it. Returns whether the output is complete.
-async fn print(session: ClusterSession, args: LogsArgs) -> bool {
-    let out = session.out;
-    let result = logs::run(session, args).await;
-    result.inspect_err(|failure| out.complain(failure)) == Ok(Exit::Done)
+    feature_level::check(&status)?;
+    logs::run_for_all(session, &logs_args, &status).await
 }

@@ -19,8 +19,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// From this feature level on, all nodes read several services at once, and search their logs.
-pub const NEW_READERS_LEVEL: u32 = 14;
 /// How many events may wait for the feed's reader.
 pub const EVENTS_AHEAD: usize = 256;
 /// How long to wait before reconnecting after the stream has ended.
@@ -156,6 +154,12 @@ impl LogFeed {
     ) -> Result<(), StreamError> {
         let mut lines = Vec::new();
         let result = self.read(client, request, Some(&mut lines), out).await;
+        let notices = Vec::from_iter(lines.extract_if(.., |line| is_dropped_notice(line)));
+        for notice in notices {
+            if tail::reaches_back_to(&notice, &lines, request.tail) {
+                send(out, LogEvent::OlderDropped(notice)).await;
+            }
+        }
         if result.is_err() && (self.request.follow || lines.is_empty()) {
             return result;
         }
@@ -237,12 +241,11 @@ impl LogFeed {
                 None => continue,
             };
 
-            // An older release sends the lines of all nodes.
-            if !request.node.is_empty() && line.node != request.node {
-                continue;
-            }
-            if line.request.as_ref().is_some_and(|it| it.older_dropped) {
-                send(out, LogEvent::OlderDropped(line)).await;
+            if is_dropped_notice(&line) {
+                match &mut held {
+                    Some(held) => held.push(line),
+                    None => send(out, LogEvent::OlderDropped(line)).await,
+                }
             } else if line.task.is_empty() {
                 // A line without a task reports a node whose log cannot be read. The other nodes'
                 // lines go on until the retry.
@@ -280,6 +283,10 @@ impl LogFeed {
             }
         }
     }
+}
+
+fn is_dropped_notice(line: &v1::LogLine) -> bool {
+    line.request.as_ref().is_some_and(|it| it.older_dropped)
 }
 
 async fn send(out: &Sender<LogEvent>, event: LogEvent) {

@@ -9,6 +9,7 @@ mod tail;
 use super::{on_node, service};
 use crate::{
     args::table::LogsArgs,
+    cluster::client::feature_level,
     commands::session::ClusterSession,
     render::services::name_of,
     terminal::{
@@ -141,7 +142,10 @@ async fn print(
     let named_node = args.node.as_deref().map(|typed| on_node::find(status, typed)).transpose()?;
     let mut devices = BTreeSet::new();
     match named_node {
-        Some(node) => request.node.clone_from(&node.id),
+        Some(node) => {
+            feature_level::check(status)?;
+            request.node.clone_from(&node.id);
+        }
         None if request.requests => {}
         None => devices = select_devices(out, args, &mut request, status, &services)?,
     }
@@ -152,7 +156,7 @@ async fn print(
         && !is_script_log(&request.service)
         && named_node.is_none();
     let idle_nodes = if has_tasks_only { idle_nodes(status, &services) } else { BTreeSet::new() };
-    if let Some(warning) = unasked_warning(&status.nodes, &idle_nodes)
+    if let Some(warning) = unasked_warning(status, &services, &idle_nodes)
         && args.tail != Some(0)
     {
         out.say(warning);
@@ -301,9 +305,19 @@ fn idle_nodes(status: &v1::Status, services: &BTreeSet<String>) -> BTreeSet<Stri
     status.servers().map(|node| node.id.clone()).filter(|id| !busy.contains(id)).collect()
 }
 
-/// Returns a warning if some of the `idle_nodes` are lost, because those are not asked for lines.
-fn unasked_warning(nodes: &[v1::Node], idle_nodes: &BTreeSet<String>) -> Option<String> {
-    let mut lost = nodes.iter().filter(|it| it.is(NodeState::Lost) && idle_nodes.contains(&it.id));
+/// Returns a warning if some of the `idle_nodes` have had a task of the `services` and are lost,
+/// because those are not asked for lines.
+fn unasked_warning(
+    status: &v1::Status,
+    services: &BTreeSet<String>,
+    idle_nodes: &BTreeSet<String>,
+) -> Option<String> {
+    let selected = || status.services.iter().filter(|service| services.contains(&service.name));
+    let mut lost = status.nodes.iter().filter(|node| {
+        node.is(NodeState::Lost)
+            && idle_nodes.contains(&node.id)
+            && selected().any(|service| service.has_had_task_on(&node.id))
+    });
     let name = &lost.next()?.name;
     let subject = match lost.count() {
         0 => format!("node {name} is"),
@@ -365,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_lost_node_without_a_task_is_named_as_not_asked() {
+    fn only_a_lost_node_with_an_earlier_task_is_named_as_not_asked() {
         let nodes =
             [("n1", "ready"), ("n2", "lost"), ("n3", "lost")].map(|(name, state)| v1::Node {
                 id: name.into(),
@@ -373,9 +387,18 @@ mod tests {
                 state: state.into(),
                 ..Default::default()
             });
-        let warning = |idle: &[&str]| {
-            unasked_warning(&nodes, &idle.iter().map(|id| id.to_string()).collect())
+        let warning = |former: &[&str]| {
+            let service = |name: &str, former: &[&str]| v1::Service {
+                name: name.into(),
+                former_nodes: former.iter().map(|id| id.to_string()).collect(),
+                ..Default::default()
+            };
+            let services = vec![service("web", former), service("other", &["n2"])];
+            let status = v1::Status { nodes: nodes.to_vec(), services, ..Default::default() };
+            let selected = BTreeSet::from(["web".to_owned()]);
+            unasked_warning(&status, &selected, &idle_nodes(&status, &selected))
         };
+        assert_eq!(warning(&[]), None);
         assert_eq!(warning(&["n1"]), None);
         assert!(warning(&["n1", "n3"]).is_some_and(|it| it.contains("node n3 is lost")));
         assert!(

@@ -44,6 +44,17 @@ impl ReplicaTails {
     }
 }
 
+/// Whether a request for the newest `tail` lines wants some of those that `notice` reports as
+/// deleted. It does not if each service among the `lines` of that node has enough newer ones.
+pub(super) fn reaches_back_to(notice: &v1::LogLine, lines: &[v1::LogLine], tail: u32) -> bool {
+    let mut newer_by_service = BTreeMap::<&str, u32>::new();
+    for line in lines.iter().filter(|line| line.node == notice.node) {
+        *newer_by_service.entry(service_of(&line.task)).or_default() +=
+            u32::from(line.at_ms >= notice.at_ms);
+    }
+    newer_by_service.values().min().is_none_or(|count| *count < tail)
+}
+
 /// The limit of `--tail`, and the replicas to which it applies.
 struct ReplicaTail {
     lines_max: usize,

@@ -575,6 +575,16 @@ impl State {
                 service.last_node = has_host_paths.then_some(node);
             }
         }
+        // Remember that the server may have the task's log.
+        if self.allows(levels::FORMER_NODES)
+            && !self.is_device(node)
+            && let Some(service) = self.services.get_mut(&service)
+        {
+            let former = service.former_nodes.get_or_insert_default();
+            former.retain(|other| *other != node);
+            former.push(node);
+            former.retain(|other| self.nodes.contains_key(other));
+        }
         // If the task belongs to an unfinished run of a schedule, that run has failed.
         self.fail_unfinished_run(&service, number, node);
 

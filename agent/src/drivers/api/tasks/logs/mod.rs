@@ -313,6 +313,9 @@ pub(super) struct LogNode {
     device_services: Option<Vec<String>>,
     /// Whether the node has no task of the service now, and so can have only logs of earlier tasks.
     is_idle: bool,
+    /// Whether the cluster knows of no task of the service on the node, now or earlier. The node is
+    /// still asked, because that record begins anew after `disco down`, but its silence is no error.
+    is_unrelated: bool,
 }
 
 /// Returns the nodes to ask for the log lines that `request` selects. Fails if none of its services
@@ -334,6 +337,8 @@ async fn nodes_of(
     // now, which means that they have no task of the service.
     let includes_idle_nodes = request.earlier && !request.requests && request.task.is_empty();
     let wants_http_requests = request.requests;
+    let wants_output_of_tasks =
+        !declared.is_empty() && !request.removed && !wants_http_requests && request.node.is_empty();
     let has_ingress_label = |node: &v1::Node| node.labels.contains_key(INGRESS_LABEL);
     let any_has_ingress_label = status.nodes.iter().any(has_ingress_label);
     let mut on_devices = services_by_node(&declared, request);
@@ -359,8 +364,11 @@ async fn nodes_of(
         };
         if is_source || (includes_idle_nodes && node.state != "lost") {
             let id = from_proto::node_id(&node.id)?;
+            let is_unrelated =
+                wants_output_of_tasks && !declared.iter().any(|it| it.has_had_task_on(&node.id));
             let v1::Node { address, name, .. } = node;
-            nodes.push(LogNode { id, address, name, device_services, is_idle: !is_source });
+            let is_idle = !is_source;
+            nodes.push(LogNode { id, address, name, device_services, is_idle, is_unrelated });
         }
     }
     Ok(nodes)
@@ -408,8 +416,9 @@ fn may_have_output(node: &v1::Node, services: &[&v1::Service], request: &v1::Log
         return true;
     }
     // A task that the cluster no longer lists may have run on any node. The tasks of a failed
-    // rolling update soon leave the list.
-    let has_failed_update = services.iter().any(|service| !service.roll_problem.is_empty());
+    // rolling update soon leave the list; with `earlier`, their nodes are read as idle ones.
+    let has_failed_update =
+        !request.earlier && services.iter().any(|service| !service.roll_problem.is_empty());
     let wants_unlisted_task =
         !request.task.is_empty() && tasks().all(|task| task.id != request.task);
     has_failed_update || wants_unlisted_task
@@ -696,7 +705,12 @@ async fn forward_node_lines(
         }
         is_new
     };
+    let follows = request.follow;
     let Err(status) = copy_lines(&api, &node, request, &out, is_new).await else { return };
+    // A followed node may have got a task since it was listed.
+    if node.is_unrelated && !follows {
+        return;
+    }
 
     // If this fails, the reader has closed its stream, and there is nothing more to do.
     let _ = out.send(failure_line(&node, &status)).await;
@@ -724,18 +738,12 @@ async fn copy_lines(
     out: &Sender<v1::LogLine>,
     mut filter: impl FnMut(&v1::LogLine) -> bool,
 ) -> Result<(), Status> {
-    let wants_requests = request.requests;
     let mut lines: Lines = if node.id == api.node {
         serve_locally(api, &request).await?
     } else {
         Box::pin(api.peers.task_logs(node.id, &node.address, request).await?)
     };
     while let Some(line) = lines.try_next().await? {
-        // An older release does not support `--requests`, and sends the tasks' output instead.
-        if wants_requests && line.request.is_none() {
-            let reason = "the node has an older release, which does not record requests";
-            return Err(refuse("unavailable", reason));
-        }
         if filter(&line) && out.send(line).await.is_err() {
             break;
         }

@@ -317,6 +317,7 @@ impl State {
             urgent_version: None,
             baseline: None,
             last_node: None,
+            former_nodes: None,
             deploy: None,
             origin: None,
             changed_data: None,
