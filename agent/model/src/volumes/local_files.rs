@@ -8,7 +8,6 @@
 
 use super::{
     backup_options::BackupOptions,
-    local_part::RestartLimit,
     local_volumes::{LocalVolumes, VolumeRoots, below},
 };
 use crate::{
@@ -21,7 +20,6 @@ use crate::{
         },
         image,
         service::{Replicas, ServiceSpec},
-        task::WithheldFiles,
     },
 };
 use alloc::{
