@@ -237,6 +237,8 @@ pub(crate) const STOP_AUTHORS: u32 = 14;
 pub(crate) const FORMER_ADDRESSES: u32 = 13;
 /// The state records which folders of the nodes are in use, and a task can wait for missing data.
 pub(crate) const MISSING_DATA: u32 = 14;
+/// The record of every folder outlasts `disco down`, whatever the mode and replicas of its mounts.
+pub(crate) const LASTING_FOLDERS: u32 = 15;
 /// `disco down` records the services' mounts, with which the next plan compares theirs.
 pub(crate) const MOUNTS_BEFORE_DOWN: u32 = 14;
 /// A Compose service without `restart` stays exited after a failure, unless it is a server or a

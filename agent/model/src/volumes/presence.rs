@@ -139,7 +139,7 @@ pub fn decide(known: Known, found: &Found) -> Presence {
 /// only grows. 0 means none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct FolderOrder {
-    /// Changes when services mount the path again, after none did.
+    /// Changes when services mount the path again, after the cluster's record of it has ended.
     #[n(0)]
     pub since: u64,
     /// Grows with each `disco volume accept` of the path.

@@ -115,6 +115,11 @@ class SharedServers:
         for server in self.lan.servers:
             server.run("sh", "-ec", mount_disk(seed))
 
+    def take_disk_away(self, seed: int) -> None:
+        self.has_disk.discard(seed)
+        for server in self.lan.servers:
+            server.run("umount", "--lazy", f"/mnt/{seed}")
+
     def await_boot(self, seed: int) -> None:
         with self.turn:
             boots = self.boots

@@ -42,6 +42,7 @@ class Service:
     tag: int = 1
     release: int = 1
     replicas: int = 1
+    is_global: bool = False
     is_broken: bool = False
     has_migration: bool = False
 
@@ -175,11 +176,16 @@ class User(Driver):
         update: dict[str, object] = {"rollback": True, "deadline": "4s" if kind == "broken" else "60s"}
         if service.has_migration and kind == "service":
             update["before"] = ["look", "migration"]
+        mounts = service.mounts.values()
+        deploy: dict[str, object] = {"replicas": service.replicas if all(mount.can_be_shared() for mount in mounts) else 1}
+        # With a volume, a global service would have other data on each node.
+        if service.is_global and all(mount.source.startswith("/") for mount in mounts):
+            deploy = {"mode": "global"}
         return {
             "image": f"{IMAGE}:{service.tag}",
             "command": ["look", kind],
             "volumes": volumes,
-            "deploy": {"replicas": service.replicas if all(mount.can_be_shared() for mount in service.mounts.values()) else 1},
+            "deploy": deploy,
             "environment": {
                 "LABEL": " ".join([self.project.name, self.project.stack, service.name, *labels]),
                 "PATHS": " ".join(service.mounts),
@@ -330,8 +336,21 @@ class User(Driver):
                 service.is_broken = True
             case "replicas" if role != "job":
                 service.replicas = 3 - service.replicas
+            # A global service would begin a second copy of its folder on a second server.
+            case "global" if role != "job" and len(self.servers.lan.servers) == 1:
+                service.is_global = not service.is_global
             case _:
                 return False
+        return True
+
+    @step
+    def read_only(self, place: str) -> bool:
+        """Only a folder with markers shows whether a reader has got the right data."""
+        service, path = self.place(place)
+        mount = service.mounts[path]
+        if not mount.source.startswith("/") or mount.source not in self.known.data:
+            return False
+        service.mounts[path] = replace(mount, is_read_only=True)
         return True
 
     @step
@@ -359,20 +378,12 @@ class User(Driver):
 
     @step
     def down(self, role: str = "") -> bool:
-        return self.remove_services("down", *self.yes, *self.named(role))
-
-    def remove_services(self, *words: str) -> bool:
-        """A folder that a single task writes to is listed as a volume, and must stay known like one."""
-        mounts = self.project.mounts()
-        listed = {mount.source for service, _, mount in mounts if service.replicas == 1 and not mount.is_read_only}
-        for source in {mount.source for _, _, mount in mounts} - listed:
-            self.known.stop_using(source)
-        return self.command(*words)
+        return self.command("down", *self.yes, *self.named(role))
 
     @step
     def wipe(self) -> bool:
         """`down -v` names the volumes that the file declares, except external ones."""
-        if not self.remove_services("down", "-v", *self.yes):
+        if not self.command("down", "-v", *self.yes):
             return False
         listed = self.listed_volumes()
         for service, path, mount in self.project.mounts():
@@ -410,7 +421,7 @@ class User(Driver):
 
     @step
     def remove_project(self) -> bool:
-        return self.remove_services("project", "rm", self.project.name, *self.yes)
+        return self.command("project", "rm", self.project.name, *self.yes)
 
     # Commands for volumes.
 
@@ -554,6 +565,15 @@ class User(Driver):
 
     def hidden_folders(self) -> list[str]:
         return [] if self.seed in self.servers.has_disk else [name for name in self.known.data if name.startswith("/")]
+
+    @step
+    def unmount_disk(self) -> bool:
+        """Unmounts the disk without a boot, once no service uses it."""
+        if self.seed not in self.servers.has_disk or self.running_services():
+            return False
+        self.servers.take_disk_away(self.seed)
+        self.counts["an unmount hides a folder with markers"] += bool(self.hidden_folders())
+        return True
 
     @step
     def mount_disk(self) -> bool:

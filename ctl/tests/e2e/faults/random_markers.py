@@ -32,7 +32,7 @@ def now() -> float:
 class Data:
     markers: dict[str, float] = field(default_factory=dict)  # with the time since which each is certainly there
     is_given_up: bool = False  # the user has removed or replaced it
-    may_be_forgotten: bool = False  # a folder that no service mounts any more: without its disk, it counts as new
+    may_be_forgotten: bool = False  # a folder that an edit has taken from its services: without its disk, it counts as new
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ use disco_model::{
     command::Command,
     services::{
         condition::{Condition, Reason},
-        service::ServiceSpec,
+        service::{Replicas, ServiceSpec},
         service_record::Rollout,
         task::TaskState,
         task_note::TaskNote,
@@ -154,7 +154,7 @@ fn only_accepting_a_folder_changes_what_its_node_may_do() {
 }
 
 #[test]
-fn the_record_of_a_folder_ends_when_no_service_mounts_it() {
+fn the_record_of_a_folder_ends_only_with_an_edit_or_a_command_that_names_it() {
     // Only the new task starts. `settle` would also start an old one that lacks its data.
     let edit: fn(&mut Cluster) = |cluster| {
         cluster.set("db", with("a", &[]));
@@ -167,9 +167,18 @@ fn the_record_of_a_folder_ends_when_no_service_mounts_it() {
         }
     };
     let down: fn(&mut Cluster) = |cluster| _ = cluster.apply(Command::ServiceRemove("db".into()));
+    let remove: fn(&mut Cluster) = |cluster| {
+        cluster.apply(Command::ServiceRemove("db".into()));
+        cluster.settle();
+        let outcome = cluster.apply(Command::Volume(Remove { name: FOLDER.into(), used: false }));
+        assert_eq!(outcome, CommandOutcome::Done);
+    };
     let cases = [
         ("an edit", edit, true, false, true),
-        ("a removed reader", down, false, false, true),
+        ("an edit of a reader", edit, false, false, true),
+        ("`volume rm`", remove, true, false, true),
+        ("`volume rm` accepts no loss", remove, true, true, false),
+        ("a removed reader", down, false, false, false),
         ("a listed folder outlasts `down`", down, true, false, false),
         ("`down` accepts no loss", down, false, true, false),
         ("an edit accepts no loss", edit, true, true, false),
@@ -186,6 +195,42 @@ fn the_record_of_a_folder_ends_when_no_service_mounts_it() {
         cluster.run("db", mounting("a", is_writable));
         assert_eq!(folder_order(&cluster, "db") != before, ends, "{name}");
     }
+}
+
+#[test]
+fn the_record_of_a_folder_outlasts_down_for_every_kind_of_mount() {
+    for replicas in [Replicas::Count(1), Replicas::Count(2), Replicas::EveryNode] {
+        for (is_writable, level) in [(true, 14), (false, 14), (true, 15), (false, 15)] {
+            let spec = ServiceSpec { replicas, ..mounting("a", is_writable) };
+            let mut cluster = Cluster::new(1);
+            cluster.state.feature_level = Some(level);
+            cluster.run("db", spec.clone());
+            let before = folder_order(&cluster, "db");
+            cluster.apply(Command::ServiceRemove("db".into()));
+            cluster.settle();
+            cluster.run("db", spec);
+
+            let was_kept_at_14 = is_writable && replicas == Replicas::Count(1);
+            assert_eq!(
+                folder_order(&cluster, "db") == before,
+                level == 15 || was_kept_at_14,
+                "{replicas:?}, writable: {is_writable}, level {level}"
+            );
+        }
+    }
+}
+
+#[test]
+fn after_down_a_reader_returns_to_the_node_whose_disk_is_missing() {
+    let mut cluster = Cluster::new(3);
+    cluster.files.push((2, FOLDER));
+    cluster.run("reader", mounting("a", false));
+    cluster.apply(Command::ServiceRemove("reader".into()));
+    cluster.settle();
+    cluster.files.clear();
+    cluster.advance(60_000);
+    cluster.run("reader", mounting("a", false));
+    assert_eq!(cluster.spread("reader"), [0, 1, 0]);
 }
 
 #[test]

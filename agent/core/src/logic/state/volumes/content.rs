@@ -5,8 +5,9 @@
 //! mounted. So the cluster sets `is_filled` on a volume once a task has run with it, or once its
 //! data has been copied from elsewhere, and tells the node which of a task's volumes are filled.
 //!
-//! Each node has its own records of its bind-mounted folders. The cluster tells it when such a
-//! record has ended, and when a user has accepted that the folder's data is missing.
+//! A bind-mounted folder has one record, `FolderUse`, which alone decides how long the folder is
+//! remembered. The nodes note where they have seen the folder. The cluster tells them when its record
+//! has ended, and when a user has accepted that its data is missing.
 
 use crate::logic::{
     levels,
@@ -17,6 +18,7 @@ use disco_model::{
     services::{
         container::contains,
         service::ServiceSpec,
+        service_record::ServiceRecord,
         task::{ProcessExit, TaskNumber, TaskRecord},
     },
     volumes::{presence::FolderOrder, shrinkage::EMPTY_BYTES_MAX, volume::VolumeRecord},
@@ -46,6 +48,13 @@ struct FolderUse {
     /// The last task that should use the path was refused, because some of its data is missing.
     #[n(3)]
     is_awaited: bool,
+}
+
+impl FolderUse {
+    /// Whether the services that were the last to mount the folder are all removed.
+    fn is_down(&self, services: &BTreeMap<String, ServiceRecord>) -> bool {
+        !self.services.iter().any(|name| services.contains_key(name))
+    }
 }
 
 /// Not frozen: replaying the log never calls these methods.
@@ -147,13 +156,12 @@ impl State {
         folder.map(|folder| folder.nodes.clone()).unwrap_or_default()
     }
 
-    /// Begins a record for each folder that a service newly mounts, and ends those of the folders
-    /// that no service mounts any more. Two kinds of record stay:
+    /// Begins a record for each folder that a service newly mounts, and ends the record when an edit
+    /// takes the folder's last mount from its service.
     ///
-    /// - that of a folder whose data a task has waited for, so that removing the service and adding
-    ///   it again does not accept the loss;
-    /// - that of a folder which is listed as a volume, after its services were removed. It outlasts
-    ///   `disco down` like any volume.
+    /// Removing the services ends no record, because `disco down` is how people prepare work on a
+    /// disk. Nor does an edit while a task waits for the data, because that would accept the loss.
+    /// If there are too many unused records, only those of listed volumes stay.
     pub(in crate::logic::state) fn update_folder_uses(&mut self) {
         if !self.allows(levels::MISSING_DATA) {
             return;
@@ -170,9 +178,10 @@ impl State {
 
         let mut uses = self.folder_uses().cloned().unwrap_or_default();
         let has_room = uses.by_path.len() <= mounted.len() + self.capacity().volumes;
+        let keeps_all = has_room && self.allows(levels::LASTING_FOLDERS);
         uses.by_path.retain(|path, folder| {
-            let is_down = self.volume(path).is_some()
-                && !folder.services.iter().any(|name| self.services.contains_key(name));
+            let is_down =
+                (keeps_all || self.volume(path).is_some()) && folder.is_down(&self.services);
             mounted.contains_key(path.as_str()) || is_down || (folder.is_awaited && has_room)
         });
         for (path, services) in mounted {
@@ -190,6 +199,18 @@ impl State {
             }
         }
         self.volumes.get_or_insert_default().folders = Some(uses);
+    }
+
+    /// Ends the record of the folder `path` for `disco volume rm`, unless it is in use or missing.
+    pub(super) fn forget_folder(&mut self, path: &str) {
+        if self.allows(levels::LASTING_FOLDERS)
+            && let Some(uses) = self.volumes.as_mut().and_then(|it| it.folders.as_mut())
+            && let Some(folder) = uses.by_path.get(path)
+            && folder.is_down(&self.services)
+            && !folder.is_awaited
+        {
+            uses.by_path.remove(path);
+        }
     }
 
     /// Records whether the task waits for its data, or has started with it.

@@ -443,6 +443,7 @@ impl State {
             return refused;
         }
         self.free_name(name);
+        self.forget_folder(name);
         self.orphan_backups(number);
         let text = self.trash_text(number).map(|text| format!("its {text}"));
         self.event("volume.removed", name, &text.unwrap_or_default());
