@@ -283,9 +283,8 @@ pub struct TaskOrder {
     #[n(30)]
     #[cbor(default)]
     pub filled_volumes: Vec<u64>,
-    /// The numbers of the volumes whose last backup had data. The value is true if it had more than
-    /// `EMPTY_BYTES_MAX`, so that an empty folder now means lost data. A smaller amount may have
-    /// been only pid files and locks, which a program deletes by itself.
+    /// The numbers of the volumes whose last backup had data. The value is true if an emptied
+    /// folder means lost data: see `State::volumes_with_data`.
     #[n(31)]
     #[cbor(default)]
     pub had_data: BTreeMap<u64, bool>,

@@ -92,8 +92,9 @@ impl MountIdentity {
 pub struct Known<'a> {
     /// See `VolumeRecord::is_filled`. False for a node's folder, which its owner may delete.
     pub is_filled: bool,
-    /// See `TaskOrder::had_data`. `None`: no backup shows any data.
-    pub backup_had_much_data: Option<bool>,
+    /// Whether the data is missing even if the folder was merely emptied: see
+    /// `TaskOrder::had_data`. `None`: no backup shows any data.
+    pub needs_files: Option<bool>,
     pub place: Option<&'a Place>,
 }
 
@@ -124,9 +125,8 @@ pub fn decide(known: Known, found: &Found) -> Presence {
             return Presence::Missing(Absence::Replaced);
         }
     }
-    match (found.content, known.backup_had_much_data) {
+    match (found.content, known.needs_files) {
         (Content::Absent, _) if known.is_filled => Presence::Missing(Absence::Gone),
-        // A service may delete a few files by itself, such as pid files and locks.
         (Content::Absent | Content::Untouched, Some(_)) | (Content::Emptied, Some(true)) => {
             Presence::Missing(Absence::Empty)
         }
@@ -169,7 +169,7 @@ impl FolderRecord {
     pub fn admit(
         &mut self,
         order: FolderOrder,
-        backup_had_much_data: Option<bool>,
+        needs_files: Option<bool>,
         found: &Found,
     ) -> Presence {
         let has_ended = self.since != 0 && order.since != 0 && self.since != order.since;
@@ -178,8 +178,8 @@ impl FolderRecord {
         }
         self.since = self.since.max(order.since);
 
-        let backup_had_much_data = backup_had_much_data.filter(|_| !self.is_accepted);
-        let known = Known { is_filled: false, backup_had_much_data, place: self.place.as_ref() };
+        let needs_files = needs_files.filter(|_| !self.is_accepted);
+        let known = Known { is_filled: false, needs_files, place: self.place.as_ref() };
         let presence = decide(known, found);
         let refused_at = self.refused_at.take();
         if !matches!(presence, Presence::Missing(_)) {
@@ -287,8 +287,8 @@ mod tests {
             (true, Some(true), Placeholders, Existing),
             (true, Some(true), Data, Existing),
         ];
-        for (is_filled, backup_had_much_data, content, expected) in cases {
-            let known = Known { is_filled, backup_had_much_data, place: None };
+        for (is_filled, needs_files, content, expected) in cases {
+            let known = Known { is_filled, needs_files, place: None };
             let presence = decide(known, &Found { content, place: None });
             assert_eq!(presence, expected, "{known:?} {content:?}");
         }

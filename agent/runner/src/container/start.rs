@@ -216,10 +216,10 @@ async fn prepare_volume(
         let prepared = storage::mirrored::prepare(path.clone()).await;
         prepared.map_err(cannot(format!("use the volume {name}")))?;
     }
-    let checked = (order.clone(), name.to_owned(), path.clone());
+    let checked = (runner_folder.to_owned(), order.clone(), name.to_owned(), path.clone());
     helpers::unblock(move || {
-        let (order, name, path) = checked;
-        presence::check_volume(&order, &name, number, &path)
+        let (runner, order, name, path) = checked;
+        presence::check_volume(&runner, &order, &name, number, &path)
     })
     .await?;
 

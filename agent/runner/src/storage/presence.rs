@@ -42,6 +42,7 @@ type Records = BTreeMap<String, FolderRecord>;
 
 /// Fails if the data of the task's volume `name`, which has this `number` and `path`, is missing.
 pub(crate) fn check_volume(
+    runner: &Path,
     order: &TaskOrder,
     name: &str,
     number: u64,
@@ -49,9 +50,9 @@ pub(crate) fn check_volume(
 ) -> Result<(), RunnerError> {
     let is_filled = order.filled_volumes.contains(&number);
     // A new volume inherits the backups of an earlier one with its name, but not their data.
-    let backup_had_much_data = order.had_data.get(&number).copied().filter(|_| is_filled);
+    let needs_files = order.had_data.get(&number).copied().filter(|_| is_filled);
     let content = match fs::symlink_metadata(path) {
-        Ok(_) if backup_had_much_data.is_some() => content_of_volume(path),
+        Ok(_) if needs_files.is_some() => content_of_volume(path),
         Ok(_) => Content::Data,
         Err(error) if error.kind() == ErrorKind::NotFound => Content::Absent,
         Err(error) => {
@@ -59,11 +60,20 @@ pub(crate) fn check_volume(
         }
     };
 
-    let known = Known { is_filled, backup_had_much_data, place: None };
+    // The mount point of a volume with a disk of its own looks like a folder that was emptied.
+    let place = Place { boot: None, inode: None, mount: mount_of(path) };
+    let found = Found { content, place: Some(place) };
+    let is_unmounted = content == Content::Emptied
+        && read(runner)?.get(&*path.to_string_lossy()).is_some_and(|record| {
+            record.presence(&found) == Presence::Missing(Absence::NotMounted)
+        });
+    let needs_files = needs_files.map(|needs_files| needs_files || is_unmounted);
+
+    let known = Known { is_filled, needs_files, place: None };
     let restore = restore_command(name, LATEST);
     // The path comes last, because the status shortens long messages.
-    Err(RunnerError::DataMissing(match decide(known, &Found { content, place: None }) {
-        Presence::Existing | Presence::New => return Ok(()),
+    Err(RunnerError::DataMissing(match decide(known, &found) {
+        Presence::Existing | Presence::New => return remember_own_mount(runner, path, found.place),
         Presence::Missing(Absence::Empty) => format!(
             "volume {name} is empty, but its backup has data: put the files back, or run {restore} \
              or `disco volume backup {} --accept` (to start empty)",
@@ -76,6 +86,18 @@ pub(crate) fn check_volume(
             path.display()
         ),
     }))
+}
+
+/// Records the `place` of the volume at `path` if the volume is on another mount than the folder
+/// around it. Otherwise drops its record.
+fn remember_own_mount(runner: &Path, path: &Path, place: Option<Place>) -> Result<(), RunnerError> {
+    let around = path.parent().and_then(mount_of);
+    let place = place.filter(|place| place.mount.is_some() && place.mount != around);
+    let key = path.to_string_lossy().into_owned();
+    change(runner, |records| match place {
+        Some(place) => records.entry(key).or_default().place = Some(place),
+        None => _ = records.remove(&key),
+    })
 }
 
 /// Fails if the data of one of the task's bind mounts is missing. `builder` is the pid of the

@@ -70,10 +70,8 @@ fn data_comes_back_after_a_failed_migration_and_a_clean_up_and_follows_a_new_nam
     let files = fs::read_dir(folder_of(&project, "data")).expect("the disk works");
     files.flatten().for_each(|file| fs::remove_file(file.path()).expect("the disk works"));
     project.ok(&["volume", "backup", "data"]);
-    let mut scale =
-        project.command(&["service", "scale", "db", "1"]).spawn().expect("disco starts");
-    until_problem(&project, "volume data is empty, but its backup has data");
-    scale.kill().and_then(|()| scale.wait()).expect("it is a child of this process");
+    // The service is no database, so it starts on the emptied volume.
+    project.ok(&["service", "scale", "db", "1"]);
     run_named_command(&project, &until_problem(&project, "volume data has lost most of its data"));
 
     project.ok(&["volume", "rename", "data", "rows", "--yes"]);

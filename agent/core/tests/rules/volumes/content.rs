@@ -2,9 +2,10 @@
 //! replace a missing folder with an empty one, and what they say about the nodes' own folders.
 
 use crate::{
-    support::cluster::Cluster,
+    support::cluster::{Cluster, copy},
     volumes::{
         copies::complete,
+        copy_history::copy_of,
         placement::{with, with_db},
     },
 };
@@ -19,7 +20,12 @@ use disco_model::{
         task::TaskState,
         task_note::TaskNote,
     },
-    volumes::{presence::FolderOrder, volume::VolumeChange::*},
+    volumes::{
+        backup_options::{BackupOptions, NIGHTLY},
+        copies::BackupRecord,
+        presence::FolderOrder,
+        volume::VolumeChange::*,
+    },
 };
 
 const FOLDER: &str = "/mnt/disk/db";
@@ -127,6 +133,56 @@ fn volumes_of_the_last_release_are_filled_unless_they_wait_for_their_first_run()
         ["db", "idle", "new"].map(|service| is_guarded(&cluster, service)),
         [true, true, false]
     );
+}
+
+#[test]
+fn only_the_services_of_a_database_wait_for_a_volume_that_was_emptied() {
+    let service = |image: &str, path: &str, read_only| {
+        let mut spec = with("a", &["data"]);
+        let container = spec.container.as_mut().expect("it is a container");
+        container.image.name = image.into();
+        (container.mounts[0].path, container.mounts[0].read_only) = (path.into(), read_only);
+        spec
+    };
+    let cases = [
+        ("a queue", service("mailer", "/outbox", false), 3_000, false),
+        ("a large cache", service("redis", "/data", false), 1 << 30, false),
+        ("a database", service("docker.io/library/postgres:18", "/pg", false), 3_000, true),
+        ("a built database", service("shop-db", "/var/lib/postgresql/data", false), 3_000, true),
+        ("a database's socket", service("postgres", "/run/postgresql", false), 60, false),
+        ("a queue that a database reads", service("postgres", "/import", true), 3_000, false),
+    ];
+    for (name, spec, bytes, waits) in cases {
+        let mut cluster = Cluster::new(1);
+        cluster.run("first", spec);
+        cluster.run("second", with("a", &["data"]));
+        copy_of(&mut cluster, bytes);
+        copy_of(&mut cluster, 0);
+
+        let orders = cluster.state.orders_of(NodeId(1));
+        let needs_files =
+            Vec::from_iter(orders.iter().flat_map(|it| it.had_data.values().copied()));
+        assert_eq!(needs_files, [waits; 2], "{name}");
+        let mut repositories = cluster.state.repositories();
+        let kept = repositories.find_map(|(_, it)| it.last_before_data_loss.as_ref());
+        assert_eq!(kept.map(|backup| backup.bytes), Some(bytes), "{name}");
+    }
+}
+
+#[test]
+fn a_bind_mount_with_backups_waits_when_it_was_emptied() {
+    let mut cluster = Cluster::new(2);
+    cluster.run("app", mounting("a", true));
+    let volumes = [(FOLDER.into(), NIGHTLY.clone())].into();
+    cluster.state.script.backups = Some(Box::new(BackupOptions { volumes, ..Default::default() }));
+    cluster.apply(Command::Volume(Copy { name: FOLDER.into(), node: None, is_automatic: false }));
+    let (repository, _) =
+        cluster.state.repositories().find(|(_, it)| it.is_due).expect("a backup is due");
+    let backup = BackupRecord { bytes: 3_000, ..copy(cluster.state.stamp_ms) };
+    cluster.apply(Command::Volume(Copied { repository, backup }));
+
+    let orders = cluster.state.orders_of(cluster.newest("app").node);
+    assert_eq!(Vec::from_iter(orders[0].had_data.values()), [&true]);
 }
 
 #[test]

@@ -14,9 +14,10 @@ use crate::logic::{
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
-    base::ids::NodeId,
+    base::{ids::NodeId, per_node},
     services::{
-        container::contains,
+        container::{ContainerSpec, contains},
+        image::is_database,
         service::ServiceSpec,
         service_record::ServiceRecord,
         task::{ProcessExit, TaskNumber, TaskRecord},
@@ -25,6 +26,26 @@ use disco_model::{
 };
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// Where the images of well-known databases keep their data. These paths identify a database whose
+/// image has another name, such as one that the project builds.
+const DATABASE_FOLDERS: [&str; 15] = [
+    "/var/lib/postgresql",
+    "/home/postgres/pgdata",
+    "/var/lib/mysql",
+    "/data/db",
+    "/var/opt/mssql",
+    "/opt/oracle/oradata",
+    "/cockroach/cockroach-data",
+    "/var/lib/clickhouse",
+    "/var/lib/cassandra",
+    "/var/lib/scylla",
+    "/var/lib/influxdb",
+    "/var/lib/influxdb2",
+    "/opt/couchdb/data",
+    "/usr/share/elasticsearch/data",
+    "/usr/share/opensearch/data",
+];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct FolderUses {
@@ -74,8 +95,9 @@ impl State {
     }
 
     /// Returns, by number, the spec's volumes whose last backup had data, so that a node can notice
-    /// if one is empty now. The value says whether that was more data than programs delete by
-    /// themselves.
+    /// if one is missing now. The value says whether the volume is missing even if it was merely
+    /// emptied. Queues and caches empty their volumes every day, so that holds only for a database,
+    /// and for a bind mount with backups.
     ///
     /// A volume with `backup: false` may be emptied at any time, and is left out. So is one on a
     /// device, which often only buffers data until it is sent.
@@ -88,9 +110,18 @@ impl State {
             // Only volumes with regular backups count.
             self.volume_backup_options(name).every_ms?;
             let bytes = self.backed_up_bytes(number)?;
-            (bytes > 0).then_some((number, bytes > EMPTY_BYTES_MAX))
+            let needs_files =
+                bytes > EMPTY_BYTES_MAX && (name.starts_with('/') || self.holds_database(name));
+            (bytes > 0).then_some((number, needs_files))
         };
         spec.stateful_mounts().filter_map(had_data).collect()
+    }
+
+    /// Whether a database writes to the volume. Its other services must then wait too, because the
+    /// database would take their first file for its data.
+    fn holds_database(&self, volume: &str) -> bool {
+        let mut specs = self.services.values().flat_map(|service| service.specs.values());
+        specs.any(|spec| spec.container.as_ref().is_some_and(|it| keeps_database_in(it, volume)))
     }
 
     /// Returns the value of `TaskOrder::folders` for a task of `spec`.
@@ -300,6 +331,16 @@ impl State {
 /// reports the task's process. A short job may end before that report is sent.
 fn may_have_written(task: &TaskRecord) -> bool {
     task.started || task.last_report.pid != 0 || task.last_report.exit == Some(ProcessExit::Code(0))
+}
+
+/// Whether `container` is a database that writes to `volume`.
+fn keeps_database_in(container: &ContainerSpec, volume: &str) -> bool {
+    container.mounts.iter().any(|mount| {
+        let is_data_folder = || DATABASE_FOLDERS.iter().any(|folder| contains(folder, &mount.path));
+        !mount.read_only
+            && mount.source.volume().is_some_and(|name| per_node::covers(name, volume))
+            && (is_database(&container.image.name) || is_data_folder())
+    })
 }
 
 /// Whether `path` is one of the spec's `data_folders`, or lies inside or around one.
