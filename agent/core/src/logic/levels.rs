@@ -205,6 +205,8 @@ pub(crate) const FIXED_ADDRESSES: u32 = 12;
 /// A service that returns after `disco down` with the same image waits for no backup, and scaling a
 /// Compose service keeps its running task.
 pub(crate) const FEWER_INTERRUPTIONS: u32 = 12;
+/// A task that takes over the files of an ended one also takes its place within the limits on tasks.
+pub(crate) const INHERITED_PLACES: u32 = 15;
 /// A version can give containers new mounted files while they keep their own files.
 pub(crate) const RESTARTS_WITH_FILES: u32 = 12;
 /// The leader lets the `disco run` of a deploy certificate change the planned host name.

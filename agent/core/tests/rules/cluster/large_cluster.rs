@@ -3,7 +3,8 @@
 use crate::support::cluster::{Cluster, container, spec};
 use disco_core::logic::state::CommandOutcome;
 use disco_model::{
-    cluster::settings::SettingsChange, command::Command, services::condition::Condition,
+    base::limits::ORDERS_BYTES_MAX, cluster::settings::SettingsChange, command::Command,
+    services::condition::Condition,
 };
 
 #[test]
@@ -45,8 +46,9 @@ fn many_tasks_are_placed_in_several_plans_up_to_the_limit_of_the_cluster() {
 }
 
 #[test]
-fn a_restart_of_200_services_on_one_node_waits_for_room_and_is_not_blocked() {
+fn a_restart_of_200_services_at_level_14_waits_for_room_and_is_not_blocked() {
     let mut cluster = Cluster::new(1);
+    cluster.state.feature_level = Some(14);
     let names: Vec<String> = (0..200).map(|number| format!("s{number}")).collect();
     names.iter().for_each(|name| cluster.set(name, container("web", 1)));
     cluster.settle();
@@ -70,4 +72,73 @@ fn a_restart_of_200_services_on_one_node_waits_for_room_and_is_not_blocked() {
     cluster.settle();
     assert_eq!(cluster.state.tasks.len(), 200);
     assert_eq!(cluster.condition(&waiting), Condition::Ready);
+}
+
+/// Restarts all services. Returns the fewest and the most wanted tasks that there were meanwhile.
+fn restart_all(cluster: &mut Cluster) -> (usize, usize) {
+    for name in Vec::from_iter(cluster.state.services.keys().cloned()) {
+        cluster.apply(Command::ServiceRestart(name));
+    }
+    let mut counts = Vec::new();
+    for _ in 0..60 {
+        cluster.plan();
+        counts.push(cluster.state.tasks.values().filter(|task| task.should_run).count());
+        cluster.run_orders();
+    }
+    counts.sort_unstable();
+    (counts[0], counts[counts.len() - 1])
+}
+
+fn replicas(count: u32, parallel: u32) -> disco_model::services::service::ServiceSpec {
+    let mut spec = container("web", count);
+    spec.update.parallel = parallel;
+    spec
+}
+
+#[test]
+fn a_restart_replaces_every_task_of_a_full_node() {
+    for (services, count, parallel) in [(1, 256, 32), (1, 256, 256), (128, 2, 1), (256, 1, 1)] {
+        let mut cluster = Cluster::new(1);
+        (0..services).for_each(|at| cluster.set(&format!("s{at}"), replicas(count, parallel)));
+        cluster.settle();
+        let last_old = cluster.state.last_task;
+
+        let (fewest, most) = restart_all(&mut cluster);
+        assert!(fewest >= 256 - services * parallel as usize && most == 256, "{fewest} to {most}");
+        let tasks = || cluster.state.tasks.values();
+        assert_eq!(tasks().count(), 256, "{services} services");
+        assert!(tasks().all(|task| task.number.0 > last_old && task.is_up()));
+
+        // Only a successor gets past the limit.
+        cluster.run("more", container("web", 1));
+        assert_eq!(cluster.unplaced()["more"], ["each node has 256 tasks already"]);
+    }
+}
+
+#[test]
+fn a_restart_works_on_a_node_whose_orders_are_full() {
+    let large = |count| {
+        let mut spec = replicas(count, 32);
+        spec.command.push("x".repeat(15_000));
+        spec
+    };
+    let count = ORDERS_BYTES_MAX / large(100).order_size_bytes();
+    let mut cluster = Cluster::new(1);
+    cluster.run("web", large(count as u32));
+    let last_old = cluster.state.last_task;
+    restart_all(&mut cluster);
+    assert_eq!(cluster.state.tasks.len(), count);
+    assert!(cluster.state.tasks.values().all(|task| task.number.0 > last_old && task.is_up()));
+}
+
+#[test]
+fn at_level_14_a_restart_of_a_full_node_stops_nothing_until_the_upgrade_is_finished() {
+    let mut cluster = Cluster::new(1);
+    cluster.state.feature_level = Some(14);
+    cluster.run("web", replicas(256, 32));
+    assert_eq!(restart_all(&mut cluster), (256, 256));
+
+    cluster.apply(Command::FeatureLevelRaise(15));
+    restart_all(&mut cluster);
+    assert!(cluster.state.tasks.values().all(|task| task.number.0 > 256 && task.is_up()));
 }

@@ -437,7 +437,7 @@ impl State {
                 format!("service `{name}` is at version {}", service.version),
             );
         }
-        if let Err(refused) = self.check_node_can_take_task(node) {
+        if let Err(refused) = self.check_node_can_take_task(&name, node) {
             return refused;
         }
         let spec = &service.specs[&version];
@@ -514,8 +514,9 @@ impl State {
     }
 
     /// Returns a refusal if `node` does not exist or accepts no new tasks, or if the node or the
-    /// cluster has reached its limit of tasks.
-    fn check_node_can_take_task(&self, node: NodeId) -> Result<(), CommandOutcome> {
+    /// cluster has reached its limit of tasks. A task of `service` that takes the place of its
+    /// predecessor adds nothing to those that run, so the limits do not apply to it.
+    fn check_node_can_take_task(&self, service: &str, node: NodeId) -> Result<(), CommandOutcome> {
         let Some(record) = self.nodes.get(&node) else {
             return Err(CommandOutcome::refused("not_found", format!("no node {node}")));
         };
@@ -526,7 +527,13 @@ impl State {
             ));
         }
         let tasks_max = self.capacity().tasks;
-        if self.tasks.len() >= tasks_max || self.tasks.on(node).count() >= TASKS_PER_NODE_MAX {
+        let is_full =
+            self.tasks.len() >= tasks_max || self.tasks.on(node).count() >= TASKS_PER_NODE_MAX;
+        let inherits_place = || {
+            self.allows(levels::INHERITED_PLACES)
+                && self.predecessors(service).any(|task| task.node == node)
+        };
+        if is_full && !inherits_place() {
             let reason =
                 format!("a cluster has at most {tasks_max} tasks, a node {TASKS_PER_NODE_MAX}");
             return Err(CommandOutcome::refused("limit", reason));

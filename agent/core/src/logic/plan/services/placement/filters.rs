@@ -39,7 +39,7 @@ impl<'a> FreeCapacity<'a> {
         self.filter_by_docker_socket(spec, &mut candidates)?;
         self.filter_by_architecture(spec, &mut candidates)?;
         self.filter_by_health(&mut candidates)?;
-        self.filter_by_node_limits(spec, &mut candidates)?;
+        self.filter_by_node_limits(service, spec, &mut candidates)?;
         let lacking_disk = self.lacking_disk(spec, &candidates);
         self.filter_by_disk_quota(&lacking_disk, &mut candidates)?;
         filter_by_reservations(spec, &mut candidates)?;
@@ -218,19 +218,26 @@ impl<'a> FreeCapacity<'a> {
 
     /// Removes the `candidates` that have reached a per-node limit: the number of tasks, the total
     /// encoded size of their specs, or the disk quota. Fails if none is left.
+    ///
+    /// A restarted task counts until its successor has started. So the successor may exceed the
+    /// first limit, and use twice the second.
     fn filter_by_node_limits(
         &self,
+        service: &str,
         spec: &ServiceSpec,
         candidates: &mut Vec<&NodeCapacity>,
     ) -> Result<(), String> {
-        candidates.retain(|it| it.tasks < TASKS_PER_NODE_MAX);
+        candidates.retain(|it| it.tasks < TASKS_PER_NODE_MAX || it.keeps_place_for(service));
         if candidates.is_empty() {
             return Err(format!("each node has {TASKS_PER_NODE_MAX} tasks already"));
         }
         // A node gets the specs of all its tasks in one message (its "orders") of limited size.
         let spec_bytes = spec.order_size_bytes();
         let specs_bytes_max = self.state.capacity().orders_bytes;
-        candidates.retain(|it| it.task_specs_bytes + spec_bytes <= specs_bytes_max);
+        candidates.retain(|it| {
+            let generations = if it.keeps_place_for(service) { 2 } else { 1 };
+            it.task_specs_bytes + spec_bytes <= generations * specs_bytes_max
+        });
         if candidates.is_empty() {
             return Err(format!(
                 "on each node, the commands and environments of all tasks would together exceed {}",

@@ -14,6 +14,7 @@ use super::{
     measured_room::MeasuredFreeMemory,
 };
 use crate::logic::{
+    levels,
     plan::{PlanInput, cluster::conditions::Conditions, volumes::host_paths::HostPaths},
     state::State,
 };
@@ -57,6 +58,9 @@ struct NodeCapacity<'a> {
     /// Fixed ports in use.
     ports: FixedPorts<'a>,
     tasks: usize,
+    /// The service of each ended task that is kept for a successor which is not placed yet. The
+    /// successor takes that task's place within the limits on tasks.
+    kept_places: Vec<&'a str>,
     /// The volumes that tasks on this node still use, as pairs of service name and volume name.
     volumes: Vec<(&'a str, &'a str)>,
     /// True if tasks still run on the node whose service an earlier release has removed. The state
@@ -116,7 +120,21 @@ impl<'a> FreeCapacity<'a> {
         for task in state.tasks.values() {
             capacity.subtract_task(task, &mut spec_size_cache);
         }
+        let handing_over = state.tasks.values().filter(|task| task.files_for_successor.is_some());
+        let services = BTreeSet::from_iter(handing_over.map(|task| task.service.as_str()));
+        for task in services.into_iter().flat_map(|service| state.predecessors(service)) {
+            capacity.keep_place(task);
+        }
         capacity
+    }
+
+    /// Lets the successor of `task` take its place, however many tasks there are.
+    fn keep_place(&mut self, task: &'a TaskRecord) {
+        if self.state.allows(levels::INHERITED_PLACES)
+            && let Some(node) = self.nodes.get_mut(&task.node)
+        {
+            node.kept_places.push(&task.service);
+        }
     }
 
     /// Like `new`, but also uses the leader's observations of node health, host paths and memory.
@@ -201,7 +219,11 @@ impl<'a> FreeCapacity<'a> {
         let node = self.choose_near_volumes(service, version, spec, only_node)?;
 
         // `choose_near_volumes` only returns nodes from `self.nodes`.
+        if !self.nodes[&node].keeps_place_for(service) {
+            self.check_task_count()?;
+        }
         let chosen = self.nodes.get_mut(&node).expect("it was chosen among the slots");
+        remove_each(&mut chosen.kept_places, std::iter::once(service));
         self.task_count += 1;
         chosen.tasks += 1;
         // A node gets the specs of all its tasks in one message, whose size is limited.
@@ -238,7 +260,12 @@ impl<'a> FreeCapacity<'a> {
         if let Some(donor) = state.service_filling_shared_volume(service, spec) {
             return Err(format!("the files of {donor} must first move into their volume"));
         }
-        if self.task_count >= state.capacity().tasks {
+        let has_kept_place = || self.nodes.values().any(|node| node.keeps_place_for(service));
+        self.check_task_count().or_else(|error| if has_kept_place() { Ok(()) } else { Err(error) })
+    }
+
+    fn check_task_count(&self) -> Result<(), String> {
+        if self.task_count >= self.state.capacity().tasks {
             return Err(format!(
                 "the cluster has {} tasks already, which is its limit",
                 self.task_count
@@ -285,6 +312,17 @@ impl<'a> FreeCapacity<'a> {
         }
     }
 
+    /// Like `release_task`, for a task that stops so that it can be replaced. If the task passes its
+    /// files on, its record stays, and only its successor can have its place.
+    pub(super) fn release_replaced_task(&mut self, task: &'a TaskRecord) {
+        if task.files_for_successor.is_none() {
+            self.release_task(task);
+        } else if self.freed.insert(task.number) {
+            self.release_resources_of(task);
+            self.keep_place(task);
+        }
+    }
+
     /// Takes a task out as if its record were deleted. Even a task that has ended counts toward the
     /// limits on the number and size of tasks.
     fn leave_out_task(&mut self, task: &'a TaskRecord) {
@@ -292,16 +330,22 @@ impl<'a> FreeCapacity<'a> {
         if !self.freed.insert(task.number) {
             return;
         }
-        let holds_resources = !task.last_report.state.ended();
-        if holds_resources {
-            self.measured_memory.give_back(task);
-        }
-        let state: &'a State = self.state;
-        if let Some(spec) = state.spec_of(task) {
+        if let Some(spec) = self.state.spec_of(task) {
             capacity.tasks -= 1;
             self.task_count -= 1;
             capacity.task_specs_bytes -= spec.order_size_bytes();
-            if holds_resources {
+        }
+        self.release_resources_of(task);
+    }
+
+    /// Frees the memory, CPUs, ports and volumes of a task, unless it has ended.
+    fn release_resources_of(&mut self, task: &'a TaskRecord) {
+        let state: &'a State = self.state;
+        if !task.last_report.state.ended()
+            && let Some(capacity) = self.nodes.get_mut(&task.node)
+        {
+            self.measured_memory.give_back(task);
+            if let Some(spec) = state.spec_of(task) {
                 capacity.release_resources(&task.service, spec);
             }
         }
@@ -373,6 +417,7 @@ impl<'a> NodeCapacity<'a> {
             cpus_free_milli: offered.cpus_milli.map_or(i128::from(node.cpus) * 1000, i128::from),
             ports: FixedPorts::default(),
             tasks: 0,
+            kept_places: Vec::new(),
             volumes: Vec::new(),
             has_tasks_of_unknown_spec: false,
             task_specs_bytes: 0,
@@ -388,6 +433,10 @@ impl<'a> NodeCapacity<'a> {
     /// Returns whether this node has a replica of a service that `spec` asks to be kept apart from.
     fn runs_service_avoided_by(&self, spec: &ServiceSpec) -> bool {
         self.services().any(|name| spec.avoid.iter().any(|avoided| avoided == name))
+    }
+
+    fn keeps_place_for(&self, service: &str) -> bool {
+        self.kept_places.contains(&service)
     }
 
     fn replicas_of(&self, service: &str, version: u64) -> usize {

@@ -90,7 +90,7 @@ impl<'a> ServicePlan<'a> {
         capacity: &FreeCapacity<'a>,
     ) -> Result<FreeCapacity<'a>, String> {
         let mut remaining = capacity.clone();
-        remaining.release_task(task);
+        remaining.release_replaced_task(task);
         // Also treat as free the ports that other services are about to give up in their updates.
         // Otherwise two services that swap ports would wait for each other.
         remaining.release_outgoing_ports(task.node, &self.service.name);
