@@ -379,7 +379,8 @@ fn outside_project(path: &str, declared_in: &str) -> Failure {
 
 /// Returns the note for a path that local nodes do not mount directly, because it has a volume.
 fn stays_a_volume(path: &str) -> String {
-    let volume = volume_name(path);
+    // Only the cluster knows whether the volume of such a path has a hash in its name.
+    let volume = if path.is_ascii() { volume_name(path) } else { path.to_owned() };
     let steps = "copy the data out with `disco cp`, run `disco down`, and put it into the folder";
     format!(
         "{path} stays a volume; to mount the folder itself, {steps}, after `disco volume rm \

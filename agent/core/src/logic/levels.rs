@@ -271,6 +271,8 @@ pub(crate) const SHARED_FILES: u32 = disco_model::volumes::local_files::SHARED_F
 /// A Compose name finds a volume that a user has named, a rollback follows renames, and a deploy is
 /// refused if a service would not find its data.
 pub(crate) const VOLUME_NAMES: u32 = 14;
+/// The new volume of a path with letters outside ASCII has a hash in its name.
+pub(crate) const UNIQUE_FOLDER_NAMES: u32 = 15;
 /// An update that must stop first waits until the node has its changed uploads.
 pub const EARLY_UPLOADS: u32 = 14;
 /// A single server without a backup destination makes scheduled backups on its own disk.

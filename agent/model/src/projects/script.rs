@@ -21,6 +21,7 @@ use crate::{
     services::{container::Mount, schedule::Schedule, service::ServiceSpec},
     volumes::{
         backup_options::{BackupOptions, Bucket},
+        local_files::FolderNames,
         local_volumes::LocalVolumes,
     },
 };
@@ -623,6 +624,7 @@ pub struct KnownImages {
     pub volumes: BTreeMap<String, (Digest, Vec<String>)>,
     /// The first port of each Compose service of the project, by its name in the project.
     pub ports: BTreeMap<String, Option<u16>>,
+    pub folder_names: FolderNames,
     /// See `ScriptRecord::local_volumes`.
     pub local_volumes: Option<LocalVolumes>,
 }

@@ -4,7 +4,7 @@
 //! An image names the folders that hold its data. Docker keeps them through updates, so users of
 //! databases often declare no volume at all.
 
-use super::{backup_options::BackupOptions, local_files};
+use super::{backup_options::BackupOptions, local_files::FolderNames};
 use crate::{
     base::{codec, limits::NAME_BYTES_MAX},
     services::{
@@ -210,11 +210,13 @@ pub fn add_anonymous_volumes(container: &mut ContainerSpec, name_for: impl Fn(&s
 pub fn services_without_anonymous_volumes<'a>(
     services: impl Iterator<Item = (&'a String, &'a ServiceSpec)>,
     backups: &BackupOptions,
+    folders: &FolderNames,
 ) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for (name, spec) in services {
         let Some(container) = &spec.container else { continue };
-        let has_failover = container.mounts.iter().any(|mount| mount_can_fail_over(mount, backups));
+        let has_failover =
+            container.mounts.iter().any(|mount| mount_can_fail_over(mount, backups, folders));
         if has_failover && !anonymous_volumes_can_fail_over(name, container, backups) {
             names.insert(name.clone());
         }
@@ -234,9 +236,9 @@ fn anonymous_volumes_can_fail_over(
         && paths.iter().all(|path| can_fail_over(&volume_name(service, path), options))
 }
 
-fn mount_can_fail_over(mount: &Mount, options: &BackupOptions) -> bool {
+fn mount_can_fail_over(mount: &Mount, options: &BackupOptions, folders: &FolderNames) -> bool {
     match &mount.source {
-        MountSource::Local(files) => can_fail_over(&local_files::volume_name(&files.path), options),
+        MountSource::Local(files) => can_fail_over(&folders.volume_of(&files.path), options),
         source => can_fail_over(source.as_declared(), options),
     }
 }
@@ -356,7 +358,11 @@ mod tests {
             ..BackupOptions::default()
         };
         let [none, own, both] = ["", "own", "own a--config"].map(|disks| {
-            services_without_anonymous_volumes([(&name, &a)].into_iter(), &with(disks))
+            services_without_anonymous_volumes(
+                [(&name, &a)].into_iter(),
+                &with(disks),
+                &FolderNames::default(),
+            )
         });
         assert_eq!([none.len(), own.len(), both.len()], [0, 1, 0]);
         add(&mut BTreeMap::from([("a", &mut a)]), &own).expect("it has no `volumes_from`");

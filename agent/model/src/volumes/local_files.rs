@@ -11,7 +11,7 @@ use super::{
     local_volumes::{LocalVolumes, VolumeRoots, below},
 };
 use crate::{
-    base::{digest::Digest, limits::NAME_BYTES_MAX, names::ProjectName},
+    base::{codec, digest::Digest, limits::NAME_BYTES_MAX, names::ProjectName},
     projects::uploads::EarlierUpload,
     services::{
         container::{
@@ -96,6 +96,8 @@ pub struct FileList {
     pub moved: BTreeMap<String, String>,
     /// The server's paths in `moved` that are backed up like the volumes that they stand for.
     pub backed_up: BTreeSet<String>,
+    /// Names the volumes of the paths. The leader sets this; it is not stored with the list.
+    pub names: FolderNames,
 }
 
 impl FileList {
@@ -235,7 +237,7 @@ impl FileList {
         for (name, volume_options) in core::mem::take(&mut options.volumes) {
             let name = match self.on_node.get(&name).or(self.moved.get(&name)) {
                 Some(node_path) => node_path.clone(),
-                None if name.starts_with("./") => volume_name(&name),
+                None if name.starts_with("./") => self.names.volume_of(&name),
                 None => name,
             };
             options.volumes.insert(name, volume_options);
@@ -311,7 +313,7 @@ impl FileList {
                     };
                     files.packed = packed;
                     files.volume = (!is_file && writable_paths.contains(&files.path))
-                        .then(|| volume_name(&files.path));
+                        .then(|| self.names.volume_of(&files.path));
 
                     // Under the current rules, a path within a root uses that root's volume
                     // instead. `part` names the root, and the path's location in it.
@@ -326,7 +328,7 @@ impl FileList {
                             .locate(&files.path, is_file)
                             .filter(|part| may_have_volumes && !stays_a_copy(part))
                         {
-                            files.volume = Some(volume_name(&part.root));
+                            files.volume = Some(self.names.volume_of(&part.root));
                             // `overwrite` is the user's consent to replace files that the service
                             // has changed.
                             files.location_in_volume = Some(
@@ -442,8 +444,45 @@ impl ServiceSpec {
     }
 }
 
-/// Returns the name of the volume for a path: `data` for `./data`, and `blog_data` for
-/// `./blog/data`.
+/// What decides the names of the volumes for a project's paths.
+///
+/// `./写真` and `./文書` both have the plain name `__`. So a path with letters outside ASCII gets its
+/// unique name, unless its data is stored under the plain one, as releases up to 0.4.0 did.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FolderNames {
+    /// Until the cluster is at feature level 15, every path has its plain name.
+    pub are_all_plain: bool,
+    /// The project's names that are in use, each with the path that it stands for if that is known.
+    pub in_use: BTreeMap<String, Option<String>>,
+}
+
+impl FolderNames {
+    /// Returns the name of the volume for `path`, without the project's name.
+    pub fn volume_of(&self, path: &str) -> String {
+        let (plain, unique) = (volume_name(path), unique_volume_name(path));
+        let has_plain_volume = match self.in_use.get(&plain) {
+            Some(Some(owner)) => owner == path,
+            // The volume was imported, or has outlived its project.
+            Some(None) => !self.in_use.contains_key(&unique),
+            None => false,
+        };
+        if self.are_all_plain || has_plain_volume { plain } else { unique }
+    }
+}
+
+/// Returns the name of a new volume for `path`. That is its plain name, with a hash of the path if
+/// the path has letters outside ASCII.
+pub fn unique_volume_name(path: &str) -> String {
+    let plain = volume_name(path);
+    if path.is_ascii() {
+        return plain;
+    }
+    let hash = codec::fingerprint(path.trim_start_matches("./").as_bytes()) as u32;
+    format!("{}-{hash:08x}", &plain[plain.len().saturating_sub(NAME_BYTES_MAX - 9)..])
+}
+
+/// Returns the plain name of the volume for a path: `data` for `./data`, and `blog_data` for
+/// `./blog/data`. See [`FolderNames`].
 pub fn volume_name(path: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' };
     let name: String = path.trim_start_matches("./").chars().map(plain).collect();
@@ -517,6 +556,7 @@ mod tests {
             hidden,
             moved: [("./up".into(), "/srv/up".into())].into(),
             backed_up: ["/srv/up".into()].into(),
+            names: FolderNames::default(),
         }
     }
 

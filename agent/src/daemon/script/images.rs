@@ -260,7 +260,9 @@ pub(super) async fn resolve<'a>(
     // would tie them to one node. Then resolve the mounted local files.
     let specs = services.iter().map(|(name, spec)| (*name, &**spec));
     let roaming = backups
-        .map(|backups| image_volumes::services_without_anonymous_volumes(specs, backups))
+        .map(|backups| {
+            image_volumes::services_without_anonymous_volumes(specs, backups, &files.names)
+        })
         .unwrap_or_default();
     image_volumes::add(
         &mut services.iter_mut().map(|(name, spec)| (name.as_str(), &mut **spec)).collect(),

@@ -548,7 +548,8 @@ impl LaneWorker {
         self.node_facts.complete_bucket(&mut declaration).map_err(Invalid)?;
 
         let is_plan = is_plan(call);
-        let files = FileList::from_modules(&call.modules.files);
+        let mut files = FileList::from_modules(&call.modules.files);
+        files.names = call.images.folder_names.clone();
         if let Some(options) = &mut declaration.backups {
             files.resolve_options(options);
         }

@@ -140,7 +140,10 @@ impl ScriptFunctions {
             // Image names keep the digests that they have, and are not looked up at a registry
             // again.
             known_images: KnownImages { keeps_digests: true, ..call.images.clone() },
-            files: FileList::from_modules(&call.modules.files),
+            files: FileList {
+                names: call.images.folder_names.clone(),
+                ..FileList::from_modules(&call.modules.files)
+            },
             request_client,
             sequence: Cell::new(sequence),
             stopped_timers: RefCell::default(),

@@ -23,7 +23,7 @@ use crate::{
 use async_channel::Sender;
 use disco_model::{
     base::{shell, shell::quoted},
-    volumes::local_files::volume_name,
+    volumes::local_files::{unique_volume_name, volume_name},
 };
 use futures_lite::FutureExt as _;
 use proto::{
@@ -289,7 +289,9 @@ async fn is_mounted(session: &mut ClusterSession, name: &str) -> Result<bool, Fa
         // A mount's source is a volume's name, or a relative path: `./data` becomes the volume
         // `data`.
         let names_volume = |source: &str| {
-            source == short_name || source.starts_with('.') && volume_name(source) == short_name
+            let names = [unique_volume_name(source), volume_name(source)];
+            source == short_name
+                || source.starts_with('.') && names.iter().any(|name| *name == short_name)
         };
 
         // A service's anonymous volumes have names that begin with `SERVICE--`.

@@ -10,8 +10,11 @@ use crate::{
     commands::session::ClusterSession,
     terminal::message::{Failure, FailureContext as _},
 };
-use disco_compose::{Stack, full_name, plain_path};
-use disco_model::{base::per_node, volumes::local_files};
+use disco_compose::{Stack, full_name, mounts_of, plain_path};
+use disco_model::{
+    base::per_node,
+    volumes::local_files::{unique_volume_name, volume_name},
+};
 use proto::v1;
 use std::collections::BTreeSet;
 
@@ -80,22 +83,42 @@ impl ClusterSession {
             return Ok(node_path.display().to_string());
         }
 
-        // Otherwise see which of the two possible names the cluster knows. A removed volume counts
+        // Otherwise see which of the possible names the cluster knows. A removed volume counts
         // if it still has backups.
         let status = self.volume_status().await?;
         let bind_mount = plain_path(&self.context.folder.join(path)).display().to_string();
-        let uploaded = local_files::volume_name(path.trim_end_matches('/'));
+        let path = path.trim_end_matches('/');
         let removed_volumes = &status.left_copies;
         let exists = |full: &str| {
             status.volumes.iter().chain(removed_volumes).any(|volume| volume.name == full)
         };
-        let is_uploaded = !exists(&bind_mount) && exists(&project.full_name(&uploaded));
-        Ok(if is_uploaded { uploaded } else { bind_mount })
+        let services = declared.stacks.iter().flat_map(|stack| &stack.services);
+        let mounted = services.flat_map(|(_, options)| mounts_of(options)).map(|(it, _)| it);
+        let uploaded = uploaded_volume(path, mounted, |name| exists(&project.full_name(name)));
+        Ok(uploaded.filter(|_| !exists(&bind_mount)).unwrap_or(bind_mount))
     }
 
     async fn volume_status(&mut self) -> Result<v1::Status, Failure> {
         self.client.status(false).await.context("cannot list the volumes")
     }
+}
+
+/// Returns the volume of the uploaded `path`, if it `exists`. A path with letters outside ASCII may
+/// have its plain name, unless another of the `mounted` sources has that.
+fn uploaded_volume<'a>(
+    path: &str,
+    mut mounted: impl Iterator<Item = &'a str>,
+    exists: impl Fn(&str) -> bool,
+) -> Option<String> {
+    let (unique, plain) = (unique_volume_name(path), volume_name(path));
+    if exists(&unique) {
+        return Some(unique);
+    }
+    let is_of_other_path = mounted.any(|other| {
+        let own_name = unique_volume_name(other);
+        other != path && volume_name(other) == plain && (own_name == plain || !exists(&own_name))
+    });
+    (exists(&plain) && !is_of_other_path).then_some(plain)
 }
 
 /// Returns the cluster's names of all volumes in `stacks` that the user may mean by `typed`. That
@@ -133,4 +156,23 @@ fn only_one(mut candidates: BTreeSet<String>, typed: &str) -> Result<String, Fai
             .hint(format!("name one: {}", Vec::from_iter(candidates).join(", "))));
     }
     Ok(candidates.pop_first().unwrap_or_else(|| typed.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_never_means_the_volume_of_another_mounted_path() {
+        let own = unique_volume_name("./文書");
+        let find = |path, volumes: &[&str]| {
+            uploaded_volume(path, ["./写真", "./文書"].into_iter(), |name| {
+                volumes.contains(&name)
+            })
+        };
+        assert_eq!(find("./写真", &["__", &own]).as_deref(), Some("__"));
+        assert_eq!(find("./文書", &["__", &own]).as_deref(), Some(&*own));
+        assert_eq!(find("./文書", &["__"]), None);
+        assert_eq!(find("./data", &["data"]).as_deref(), Some("data"));
+    }
 }

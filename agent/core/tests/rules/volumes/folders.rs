@@ -49,7 +49,7 @@ struct Sent {
 /// `/x`.
 fn declaration(cluster: &Cluster, services: &str, sent: Sent) -> Declaration {
     let mut declaration = Declaration::default();
-    let mut list = FileList::default();
+    let mut list = FileList { names: cluster.state.folder_names(&FIRST), ..FileList::default() };
     for (name, mounts) in services.split(' ').filter_map(|service| service.split_once('=')) {
         let mut spec = with("a", &[]);
         for mount in mounts.split(',') {
@@ -126,6 +126,65 @@ fn run_and_fetch(cluster: &mut Cluster) {
             fetch_next(cluster, task);
         }
     }
+}
+
+/// The volume of the service's first mount.
+fn volume_of(cluster: &Cluster, service: &str) -> String {
+    cluster.service(service).spec().stateful_mounts().next().expect("it has a volume").to_owned()
+}
+
+#[test]
+fn folders_with_names_outside_ascii_get_volumes_of_their_own() {
+    let mut cluster = Cluster::new(1);
+    let long = format!("./{}", "写".repeat(70));
+    let services = format!("a=./写真 b=./文書 c=./caf_ d=./café e={long}真 f={long}書");
+    apply(&mut cluster, &services, Sent::default());
+    let names = ["a", "b", "c", "d", "e", "f"].map(|service| volume_of(&cluster, service));
+    assert_eq!(cluster.state.volumes().count(), 6, "{names:?}");
+    assert_eq!(names[2], "caf_");
+
+    // The names stay, also while another folder is mounted in their place.
+    apply(&mut cluster, "a=./音楽", Sent::default());
+    assert!(!names.contains(&volume_of(&cluster, "a")));
+    apply(&mut cluster, &services, Sent::default());
+    assert_eq!(["a", "b", "c", "d", "e", "f"].map(|service| volume_of(&cluster, service)), names);
+
+    // A subfolder stays in the volume of its parent.
+    apply(&mut cluster, "a=./写真/古い", Sent::default());
+    assert_eq!(volume_of(&cluster, "a"), names[0]);
+}
+
+#[test]
+fn a_volume_from_level_14_keeps_its_name_and_its_folder() {
+    let cases = [
+        ("deployed", &["a=./写真"][..]),
+        ("down", &["a=./写真", ""]),
+        ("after another folder", &["a=./文書", "a=./写真"]),
+    ];
+    for (name, deploys) in cases {
+        let mut cluster = Cluster::new(1);
+        cluster.state.feature_level = Some(14);
+        deploys.iter().for_each(|services| apply(&mut cluster, services, Sent::default()));
+        let number = cluster.state.volume("__").expect("the name is plain").number;
+        cluster.apply(Command::FeatureLevelRaise(15));
+
+        apply(&mut cluster, "a=./文書", Sent::default());
+        let other = volume_of(&cluster, "a");
+        assert!(other.starts_with("__-"), "{name}: {other}");
+        apply(&mut cluster, "a=./写真 b=./文書", Sent::default());
+        assert_eq!([volume_of(&cluster, "a"), volume_of(&cluster, "b")], ["__", &other], "{name}");
+        assert_eq!(cluster.state.volume("__").map(|it| it.number), Some(number), "{name}");
+    }
+}
+
+#[test]
+fn a_plain_volume_of_no_known_folder_goes_to_the_first_folder_that_is_mounted() {
+    let mut cluster = Cluster::new(1);
+    apply(&mut cluster, "a=__", Sent::default());
+    apply(&mut cluster, "a=./写真", Sent::default());
+    apply(&mut cluster, "a=./写真 b=./文書", Sent::default());
+    assert_eq!(volume_of(&cluster, "a"), "__");
+    assert_ne!(volume_of(&cluster, "b"), "__");
 }
 
 fn planned(cluster: &Cluster, services: &str, sent: Sent) -> String {

@@ -202,8 +202,8 @@ impl Deployed {
         let whole_path = (source, "");
         for (root, subpath) in parents.chain([whole_path]) {
             let root = root.trim_start_matches("./").trim_end_matches('/');
-            let name = local_files::volume_name(root);
-            if self.volume(&name).is_some() {
+            let names = [local_files::unique_volume_name(root), local_files::volume_name(root)];
+            if let Some(name) = names.into_iter().find(|name| self.volume(name).is_some()) {
                 let is_file = folder.join(root).is_file();
                 return Some(UploadVolume { name, subpath: subpath.into(), is_file });
             }

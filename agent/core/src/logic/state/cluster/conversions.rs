@@ -26,6 +26,9 @@ impl State {
         if turns_on(levels::COMPARED_MIRRORS) {
             self.mark_older_mirrors();
         }
+        if turns_on(levels::UNIQUE_FOLDER_NAMES) {
+            self.record_older_plain_names();
+        }
         if turns_on(levels::STACK_FAILOVER) {
             self.date_older_jobs();
         }

@@ -17,7 +17,6 @@ use disco_model::{
         version::StackSecret,
     },
     services::{container::MountSource, service::ServiceSpec, service_record::ServiceRecord},
-    volumes::local_files::volume_name,
 };
 use std::collections::BTreeMap;
 
@@ -489,7 +488,7 @@ impl State {
             let project = ProjectName::from_full_name(name);
             self.local_volumes(&project)
                 .keys()
-                .any(|path| project.full_name(&volume_name(path)) == name)
+                .any(|path| self.volume_of_path(&project, path) == name)
         };
         // Also skip names like `/srv/data`, which stand for bind-mounted host paths. And skip the
         // volumes of previews (temporary projects for one git branch), which are never shared.

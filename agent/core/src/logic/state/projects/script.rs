@@ -347,6 +347,7 @@ impl State {
         if !self.allows(levels::LOCAL_VOLUMES) {
             return Vec::new();
         }
+        self.record_plain_names(project, declaration.services.values());
         self.begin_merges(project, declaration)
     }
 

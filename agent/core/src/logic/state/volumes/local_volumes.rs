@@ -16,10 +16,7 @@ use disco_model::{
         service_record::ServiceRecord,
         task::{TaskNumber, TaskRecord, TaskReport},
     },
-    volumes::{
-        local_files::volume_name,
-        local_volumes::{LocalVolumes, VolumeMerge, below},
-    },
+    volumes::local_volumes::{LocalVolumes, VolumeMerge, below},
 };
 use std::collections::BTreeMap;
 
@@ -40,7 +37,7 @@ impl State {
 
     /// Whether the project's `path`, like `./data`, has a volume, or has one on some node.
     pub(crate) fn has_volume_for_path(&self, project: &ProjectName, path: &str) -> bool {
-        let name = project.full_name(&volume_name(path));
+        let name = self.volume_of_path(project, path);
         self.volume(&name).is_some() || self.volumes_for(&per_node::pattern(&name)).next().is_some()
     }
 
@@ -105,7 +102,7 @@ impl State {
         // A volume is merged if no declared service uses it, and its path lies in a declared
         // volume.
         let merge_for = |(path, is_file): (&String, &bool)| {
-            let from = project.full_name(&volume_name(path));
+            let from = self.volume_of_path(project, path);
             let from_number = self.volume(&from)?.number;
             if declaration.services.values().any(|spec| uses(spec, &from)) {
                 return None;

@@ -67,6 +67,10 @@ pub struct Volumes {
     /// The nodes' folders that services mount, by their paths (feature level 14).
     #[n(10)]
     pub folders: Option<FolderUses>,
+    /// For each volume that has the plain name of a path with letters outside ASCII: that path
+    /// (feature level 15). See `FolderNames`.
+    #[n(11)]
+    pub plain_names: Option<BTreeMap<String, String>>,
     /// The volumes whose files have yet to be copied into another volume.
     #[n(20)]
     pub merges: Option<Vec<VolumeMerge>>,

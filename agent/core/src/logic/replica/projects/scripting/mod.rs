@@ -513,6 +513,7 @@ fn known_images(project: &ProjectName, modules: &ModuleSet, state: &State) -> Kn
         volumes: state.volumes_of_images(project),
         // For each Compose service, the first port in its list of ports.
         ports: state.first_ports(project),
+        folder_names: state.folder_names(project),
         // Which paths of the project folder, such as `./data`, are already stored in volumes.
         local_volumes: has_automatic_volumes.then(|| state.local_volumes(project)),
         // Uploaded images that were lost when the cluster was restored from a backup.

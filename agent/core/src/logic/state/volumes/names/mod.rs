@@ -6,6 +6,7 @@
 //! types, `rows`. So the stack gets `rows` if `shop-rows` does not exist. The prefixed name then
 //! becomes a former name of that volume, which keeps other stacks from taking it too.
 
+mod folders;
 mod per_node_volumes;
 mod renames;
 
