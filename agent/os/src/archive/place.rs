@@ -2,13 +2,17 @@
 //!
 //! The archive may come from a compromised node, so its entries must not be able to escape the
 //! destination. Each file is written under a temporary name, and moved into place when complete.
-//! A file that replaces another one is synced first, so that a power cut cannot lose both.
+//! A file that replaces another one is synced first, so that a power cut cannot lose both. New
+//! files and all folders are flushed together at the end.
 
 use super::{
     at, restore_attribute,
     tar::{Entry, Kind, Tar},
 };
-use crate::{folder::durable::Batch, plain_file::refuse_special};
+use crate::{
+    folder::durable::{Batch, Flush},
+    plain_file::refuse_special,
+};
 use rustix::fs::OFlags;
 use std::{
     collections::HashSet,
@@ -56,7 +60,8 @@ pub enum Owners {
 }
 
 /// Unpacks the tar `archive` at `to`, and reads the input to its end. Existing folders keep the
-/// files that the archive does not have. Returns how many devices were skipped.
+/// files that the archive does not have. Returns, once everything is on the disk, how many devices
+/// were skipped.
 ///
 /// Normally, the archive must be one file or one folder tree: each entry must lie in a real folder
 /// (not a link) that an earlier entry has named. `Shape::Arbitrary` lifts this rule, so only a
@@ -90,6 +95,8 @@ pub fn place(archive: impl Read, to: &Path, shape: Shape, owners: Owners) -> io:
         left_out: 0,
         buffer: vec![0; PIECE],
         batch: Batch::new(|temporary, path| replace(temporary, path).map_err(at(path))),
+        flush: Flush::default(),
+        changed_folders: HashSet::new(),
         temporary_prefix: format!(".disco-cp.{}-{started}", std::process::id()),
         temporary_count: 0,
     };
@@ -99,12 +106,7 @@ pub fn place(archive: impl Read, to: &Path, shape: Shape, owners: Owners) -> io:
     let committed = placing.batch.commit();
     unpacked.and(committed)?;
 
-    // Set the folders' modes and times last, innermost first, since unpacking would disturb them.
-    for (path, entry) in placing.folders_awaiting_metadata.iter().rev() {
-        let folder = open(path, OFlags::DIRECTORY, File::options().read(true));
-        folder.and_then(|folder| placing.set_metadata(&folder, entry)).map_err(at(path))?;
-    }
-    Ok(placing.left_out)
+    placing.finish()
 }
 
 /// Returns the name of the archive's first entry and its destination, by the rules of `docker cp`:
@@ -168,6 +170,10 @@ struct Placing {
     buffer: Vec<u8>,
     /// The complete files that will replace existing ones.
     batch: Batch,
+    /// The files that are in place, but may not be on the disk yet.
+    flush: Flush,
+    /// The folders whose entries may have changed.
+    changed_folders: HashSet<PathBuf>,
     temporary_prefix: String,
     temporary_count: u64,
 }
@@ -187,9 +193,45 @@ impl Placing {
             let path = self.path_of(&entry.path)?;
             self.batch.make_room(entry.size)?;
             self.add(&path, entry, tar).map_err(at(&path))?;
+            self.note_changed_folders(&path);
             next = tar.next_entry()?;
         }
         Ok(())
+    }
+
+    /// Notes the folder of `path`, and the folders above it that unpacking may have created.
+    fn note_changed_folders(&mut self, path: &Path) {
+        let mut folder = folder_of(path);
+        while !self.changed_folders.contains(folder) {
+            self.changed_folders.insert(folder.into());
+            if folder != self.target && folder.starts_with(&self.target) {
+                folder = folder_of(folder);
+            }
+        }
+    }
+
+    /// Completes the folders, and waits until all that was unpacked is on the disk.
+    fn finish(mut self) -> io::Result<u64> {
+        for (path, _) in &self.folders_awaiting_metadata {
+            self.changed_folders.remove(path);
+        }
+        for path in &self.changed_folders {
+            match File::open(path) {
+                // A folder may accept files from a user who cannot read it.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
+                folder => folder.and_then(|folder| self.flush.add(folder)).map_err(at(path))?,
+            }
+        }
+
+        // Set the folders' modes and times last, innermost first, since unpacking would disturb them.
+        for (path, entry) in self.folders_awaiting_metadata.iter().rev() {
+            let folder = open(path, OFlags::DIRECTORY, File::options().read(true));
+            let folder = folder.map_err(at(path))?;
+            self.set_metadata(&folder, entry).map_err(at(path))?;
+            self.flush.add(folder).map_err(at(path))?;
+        }
+        self.flush.finish().map_err(at(&self.target))?;
+        Ok(self.left_out)
     }
 
     /// Returns the destination for a name in the archive. Refuses a name that could escape the
@@ -268,12 +310,15 @@ impl Placing {
                     && self.shape != Shape::Arbitrary
                     && is_needless(&temporary, path, &mut self.buffer).unwrap_or(false) =>
             {
-                Ok(())
+                // The equal file may itself be new.
+                let kept = open(path, OFlags::empty(), File::options().read(true));
+                kept.and_then(|kept| self.flush.add(kept))
             }
             Ok(Made::File(file)) if existing.is_some() => {
                 self.batch.add(temporary, path.into(), Some(file))?;
                 return if can_wait { Ok(()) } else { self.batch.commit() };
             }
+            Ok(Made::File(file)) => replace(&temporary, path).and_then(|()| self.flush.add(file)),
             Ok(Made::Nothing) => Ok(()),
             made => made.and_then(|_| replace(&temporary, path)),
         };

@@ -4,6 +4,7 @@
 //! same work at once, but it also waits for what other programs have written, such as a busy
 //! database. So a few files are synced one by one, and many files together.
 
+use rustix::io::Errno;
 use std::{
     collections::{BTreeMap, VecDeque},
     fs::{self, File},
@@ -23,11 +24,14 @@ const BLOCK_BYTES: u64 = 4_096;
 
 /// Collects written files and folders, and syncs them together.
 #[derive(Default)]
-struct Flush {
+pub(crate) struct Flush {
     files: Vec<File>,
     /// One open file on each file system that will be synced as a whole, by device. It is the first
     /// one, because syncfs(2) reports the write errors since its file was opened.
     file_systems: BTreeMap<u64, File>,
+    /// The last file that got a plain fsync(2). On macOS, that leaves the data in the drive's cache,
+    /// which one full sync at the end empties.
+    last_synced: Option<File>,
 }
 
 impl Flush {
@@ -35,7 +39,7 @@ impl Flush {
     ///
     /// # Errors
     /// As fsync(2).
-    fn add(&mut self, file: File) -> io::Result<()> {
+    pub(crate) fn add(&mut self, file: File) -> io::Result<()> {
         self.files.push(file);
         if self.files.len() <= FEW_FILES && self.file_systems.is_empty() {
             return Ok(());
@@ -49,7 +53,8 @@ impl Flush {
             if honors_syncfs(&file) {
                 self.file_systems.insert(device, file);
             } else {
-                file.sync_all()?;
+                if_supported(rustix::fs::fsync(&file).map_err(Into::into))?;
+                self.last_synced = Some(file);
             }
         }
         Ok(())
@@ -59,11 +64,19 @@ impl Flush {
     ///
     /// # Errors
     /// As fsync(2) and syncfs(2).
-    fn finish(self) -> io::Result<()> {
+    pub(crate) fn finish(self) -> io::Result<()> {
         #[cfg(target_os = "linux")]
         self.file_systems.values().try_for_each(rustix::fs::syncfs)?;
-        self.files.iter().try_for_each(File::sync_all)
+        self.files.iter().chain(&self.last_synced).try_for_each(|it| if_supported(it.sync_all()))
     }
+}
+
+/// Ignores the error of a file system that has no way to sync a file or a folder.
+fn if_supported(synced: io::Result<()>) -> io::Result<()> {
+    let is_unsupported = |error: &io::Error| {
+        Errno::from_io_error(error).is_some_and(|it| [Errno::INVAL, Errno::NOTSUP].contains(&it))
+    };
+    synced.or_else(|error| if is_unsupported(&error) { Ok(()) } else { Err(error) })
 }
 
 /// Whether syncfs(2) is known to be as good as fsync(2) for `file`. FUSE, for example, accepts the

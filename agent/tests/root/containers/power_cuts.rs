@@ -51,7 +51,11 @@ impl Disk {
         let _ = fs::remove_file(self.path("unsynced"));
         fs::write(self.path("unsynced"), "lost").expect("the disk works");
         File::open(self.path(".")).and_then(|top| top.sync_all()).expect("the disk works");
+        self.as_written()
+    }
 
+    /// Returns the disk as it is after a power cut right now.
+    fn as_written(&self) -> Disk {
         let mut copy = tempfile::tempfile().expect("a temporary file");
         (&self.content).rewind().expect("the disk works");
         io::copy(&mut &self.content, &mut copy).expect("the disk works");
@@ -115,6 +119,18 @@ fn after_a_power_cut_each_copied_file_is_the_old_or_the_new_one() {
         assert_eq!(cut_power(), [0, count]);
     }
     assert!(has_lost_a_write, "the power cuts must lose what was not synced");
+}
+
+#[test]
+fn a_finished_copy_survives_a_power_cut() {
+    // A few files are synced one by one, and many together.
+    for count in [1, 5, 500] {
+        let disk = Disk::new();
+        for text in ["new", "replaced"] {
+            copy(&site(count, text)[..], &disk.path(".")).expect("the disk works");
+            assert_eq!(files_with(&disk.as_written(), count, text), count, "{count} {text}");
+        }
+    }
 }
 
 #[test]
