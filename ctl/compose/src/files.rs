@@ -1,6 +1,7 @@
 //! Reads the files of a stack, in the encodings that editors save.
 
 use super::{budget::SizeBudget, env_file::check_line_ends, notes::Warnings};
+use disco_model::base::spelling::{NO_BREAK_SPACES, no_break_space_advice};
 use std::{cell::RefCell, collections::BTreeMap, io, path::Path};
 
 /// The bytes charged to the size budget for opening a file. This limits a stack to a few thousand
@@ -42,13 +43,18 @@ impl Files<'_> {
     /// Reads a Compose file as text, and notes a no-break space where YAML needs a space.
     pub(crate) fn yaml_text(&self, path: &Path) -> io::Result<String> {
         let text = self.text(path)?;
-        let has_no_break_space = |line: &str| {
-            let line = line.trim_start_matches([' ', '-']);
-            line.starts_with('\u{a0}') || (!line.starts_with('#') && line.contains(":\u{a0}"))
+        let first_line = |test: fn(&str) -> bool| {
+            let lines = text.lines().map(|line| line.trim_start_matches([' ', '-'])).zip(1..);
+            lines.filter(|(line, _)| !line.starts_with('#')).find(|(line, _)| test(line))
         };
-        if let Some(index) = text.lines().position(has_no_break_space) {
-            let position = format!("{}:{}", self.name_of(path), index + 1);
-            self.notes.suspect(&position, "replace its no-break space (U+00A0) with a plain space");
+        // One after a later colon may be in a `{ … }`, but also in a text, where it is correct.
+        let follows_colon =
+            |line: &str| line.split(':').skip(1).any(|rest| rest.starts_with(NO_BREAK_SPACES));
+        if let Some((line, number)) =
+            first_line(has_no_break_space_at_key).or_else(|| first_line(follows_colon))
+            && let Some(advice) = no_break_space_advice(line)
+        {
+            self.notes.suspect(&format!("{}:{number}", self.name_of(path)), &advice);
         }
         Ok(text)
     }
@@ -104,4 +110,14 @@ impl Files<'_> {
         }
         Ok(bytes)
     }
+}
+
+/// Whether a line of YAML, without its indentation, has a no-break space before or after its key, or
+/// between the colon and the value.
+fn has_no_break_space_at_key(line: &str) -> bool {
+    let (key, value) = line.split_once(':').unwrap_or((line, ""));
+    let is_quoted = key.starts_with(['"', '\'']);
+    key.starts_with(NO_BREAK_SPACES)
+        || (!is_quoted && key.trim_end_matches(' ').ends_with(NO_BREAK_SPACES))
+        || (!is_quoted && value.trim_start_matches(' ').starts_with(NO_BREAK_SPACES))
 }

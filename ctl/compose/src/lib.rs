@@ -561,7 +561,8 @@ fn names_of(
     };
     // The default `tracker` makes the loader use only local variables, not those in the cluster.
     let loader = Loader { files: &files, options, tracker: Rc::default() };
-    Ok(open(&loader, file, environment)?.names)
+    let opened = open(&loader, file, environment).map_err(|it| files.notes.with_suspect(it))?;
+    Ok(opened.names)
 }
 
 /// The files of a stack, before their variables are interpolated.

@@ -1,10 +1,19 @@
-//! Finds the name that a user probably meant, for the hint "did you mean …?".
+//! Finds what a user probably meant to type, for hints like "did you mean …?".
 
-use alloc::{string::String, vec::Vec};
+use alloc::{format, string::String, vec::Vec};
 
 /// Only this many characters are compared: a longer name is not a typing error, and comparing all
 /// of it would be slow.
 const CHARS_COMPARED: usize = 64;
+
+/// The spaces that text from a web page has. They look plain, but YAML and TOML take them for letters.
+pub const NO_BREAK_SPACES: [char; 3] = ['\u{a0}', '\u{2007}', '\u{202f}'];
+
+/// Returns advice that names the first no-break space in `line`, if it has one.
+pub fn no_break_space_advice(line: &str) -> Option<String> {
+    let code = u32::from(line.chars().find(|it| NO_BREAK_SPACES.contains(it))?);
+    Some(format!("replace its no-break space (U+{code:04X}) with a plain space"))
+}
 
 /// Returns the candidate that a user most likely meant by the mistyped `name`: the one that differs
 /// by the fewest edits. Returns `None` if each candidate needs too many edits. The limit is about a

@@ -1,6 +1,7 @@
 //! Configuration errors. The message says what is wrong, and `hint` says what the user can do about
 //! it.
 
+use disco_model::base::spelling::{NO_BREAK_SPACES, no_break_space_advice};
 use std::{
     fmt, io,
     path::{Path, PathBuf},
@@ -60,10 +61,24 @@ impl ConfigError {
     /// Makes a syntax error from the TOML parser's error. The text of the faulty line is left out,
     /// because it may contain the join token.
     pub(super) fn syntax(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
-        let line = error.span().map_or(1, |span| {
-            text.get(..span.start).map_or(0, |before| before.matches('\n').count()) + 1
-        });
-        ConfigError::Syntax { path: path.into(), why: format!("line {line}: {}", error.message()) }
+        let describe = |text: &str, error: &toml::de::Error| {
+            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+            let index = before.matches('\n').count();
+            (index, format!("line {}: {}", index + 1, error.message()))
+        };
+        let (index, mut why) = describe(text, error);
+
+        // A no-break space is correct in a string or a comment, so name it only if it is the cause.
+        let mut lines: Vec<String> = text.split('\n').map(str::to_owned).collect();
+        if let Some(advice) = no_break_space_advice(&lines[index]) {
+            lines[index] = lines[index].replace(NO_BREAK_SPACES, " ");
+            let mended = lines.join("\n");
+            let next_error = mended.parse::<toml::Table>().err();
+            if next_error.is_none_or(|error| describe(&mended, &error).1 != why) {
+                why = format!("{why}; {advice}");
+            }
+        }
+        ConfigError::Syntax { path: path.into(), why }
     }
 
     /// What the user can do about the error.

@@ -245,6 +245,9 @@ fn an_invalid_setting_is_refused_with_its_name() {
         (&[D, "--config=/nonexistent/f"], "", &["cannot read /nonexistent/f"]),
         (&[D], "name = 'a\nb = 1", &["disco.toml is not a valid configuration file: line 1"]),
         (&[D], "name = 'a'\nname = 'b'", &["line 2"]),
+        (&[D], "\nname\u{a0}= 'a'", &["line 2", "no-break space (U+00A0)"]),
+        (&[D], "name =\u{a0}'a'\r\nx\u{a0}=\u{a0}1", &["line 1", "no-break space (U+00A0)"]),
+        (&[D], "seeds\u{202f}= [\n'a']", &["line 1", "no-break space (U+202F)"]),
     ];
     for (words, file, expected) in cases {
         let message = parse(words, file).expect_err(&format!("{words:?} {file:?} must be refused"));
@@ -258,6 +261,8 @@ fn an_invalid_setting_is_refused_with_its_name() {
     let message =
         parse(&[D], &format!("# {}\n", "x".repeat(70_000))).expect_err("a large file is refused");
     assert!(message.contains("larger than 65536 bytes"), "{message}");
+    let message = parse(&[D], "name = 'a\u{a0}b' c").expect_err("the line has two values");
+    assert!(!message.contains("no-break"), "{message}");
 }
 
 #[test]

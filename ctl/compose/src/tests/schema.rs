@@ -76,9 +76,19 @@ fn an_invisible_flaw_of_a_file_is_named() {
     for text in [
         "services:\n  a:\n    image:\u{a0}a\n    user: b",
         "services:\n  a:\n\u{a0}\u{a0}\u{a0}\u{a0}image: a",
+        "services:\n  a:\n    image\u{a0}: a",
+        "services:\n  a:\n    image: \u{202f}a",
+        "services:\n  a: { image: a, command: 'Prix:\u{a0}1' }\n  b:\u{a0}\n    image: b",
     ] {
         assert!(said(text).contains("s.yaml:3: replace its no-break space"), "{}", said(text));
     }
+    // Each command reads the stack's name first.
+    let read = |path: &std::path::Path| match path.ends_with("s.yaml") {
+        true => Ok(Vec::from("services:\u{a0}\n  a:\n    image: a")),
+        false => Err(std::io::ErrorKind::NotFound.into()),
+    };
+    let name = crate::wanted_name("/p".as_ref(), "s.yaml", &Default::default(), [].into(), &read);
+    assert!(name.is_err_and(|it| it.contains("s.yaml:1: replace its no-break space (U+00A0)")));
     assert!(!said("command: \"echo Prix\u{a0}:\u{a0}1\"").contains("no-break"));
 
     for value in ["${B}", "${B:?}"] {
