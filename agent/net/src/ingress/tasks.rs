@@ -288,7 +288,8 @@ impl UpstreamPool {
             let round = self.connect_round.borrow().clone();
             let result = self.links.connect(request).await;
             drop(round);
-            if result.is_ok() || now_ms() >= retry_deadline_ms {
+            // A replacement may have begun during a slow attempt.
+            if result.is_ok() || (now_ms() >= retry_deadline_ms && !is_being_replaced()) {
                 return result;
             }
             pause(RETRY_DELAY_MS).await;

@@ -390,6 +390,50 @@ fn a_burst_of_visits_fills_the_places_of_either_node_and_goes_on_to_a_local_task
 }
 
 #[test]
+fn a_visit_goes_on_to_a_task_of_a_newer_table_when_the_old_tasks_time_out() {
+    play(async |_, nodes: [Node; 2]| {
+        let server = Async::<TcpListener>::bind(([127, 0, 0, 1], 0))?;
+        let port = server.get_ref().local_addr()?.port();
+        // The node of the old tasks accepts connections, and never answers.
+        let silent = Async::<TcpListener>::bind(([127, 0, 0, 1], 0))?;
+        let address = silent.get_ref().local_addr()?.to_string();
+        let set_tasks = |tasks: &[(u64, usize)]| {
+            let endpoint = |&(task, node): &(u64, usize)| TaskEndpoint {
+                task: TaskNumber(task),
+                node: nodes[node].id,
+                address: address.clone(),
+                ports: [(80, port)].into(),
+                own_network: false,
+                routed: None,
+            };
+            let target = LinkDestination {
+                endpoints: tasks.iter().map(endpoint).collect(),
+                public_ports: vec![80],
+                ..LinkDestination::default()
+            };
+            nodes[0].links.set(LinkTable {
+                targets: [("site".into(), target)].into(),
+                ingress: vec!["site".into()],
+                ..table(&nodes[..1], 0, |_| {})
+            });
+        };
+        set_tasks(&[(1, 1), (2, 1)]);
+        nodes[0].until_ordered(|_| true).await;
+
+        let (mut ours, theirs) = Async::<UnixStream>::pair()?;
+        let visit = UpstreamRequest { target: "site".into(), port: 80, preferred_task: None };
+        let links = nodes[0].tell(&Message::Visits).await?;
+        descriptor::send_with(&links, theirs, &frame::framed(&visit)?).await?;
+        let _first_attempt = silent.accept().await?;
+        set_tasks(&[(2, 1), (3, 0)]);
+
+        let reply = frame::receive(&mut ours).await?;
+        assert_eq!(reply, Some(UpstreamReply::Direct { task: Some(TaskNumber(3)) }));
+        Ok(())
+    });
+}
+
+#[test]
 fn the_daemon_learns_of_a_refused_order_and_of_its_end() {
     play(async |spawner, nodes: [Node; 1]| {
         let (report, reports) = async_channel::unbounded();

@@ -208,6 +208,9 @@ async fn connect(
 /// notice a failed attempt. Also returns the task that was reached, which is `None` if the service
 /// is outside the cluster.
 ///
+/// An attempt can take seconds, in which the tasks may be replaced. So after a failure, a task that
+/// a newer table has added comes next. One such task is tried even when the time is up.
+///
 /// `service` is the calling service. Without it, the caller is the ingress. The ingress holds none
 /// of the proxy's limited connection slots yet, and gets one only if this process must relay.
 ///
@@ -218,7 +221,7 @@ pub(super) async fn connect_upstream<'a>(
     service: Option<&str>,
     target: &str,
     port: u16,
-    preferred: Option<TaskNumber>,
+    mut preferred: Option<TaskNumber>,
 ) -> io::Result<(Option<TaskNumber>, Upstream, Option<ConnectionSlot<'a>>)> {
     let (service, for_ingress) = (service.unwrap_or_default(), service.is_none());
     let started = Instant::now();
@@ -226,7 +229,8 @@ pub(super) async fn connect_upstream<'a>(
         shared.statistics.borrow_mut().record_failure(service, target, reason, is_last)
     };
 
-    loop {
+    let mut may_use_newer_table = true;
+    'tables: loop {
         let setting = shared.settings();
         let LinkDestination { endpoints, external, container, .. } =
             setting.table.targets.get(target).cloned().unwrap_or_default();
@@ -277,6 +281,13 @@ pub(super) async fn connect_upstream<'a>(
                 }
             }
 
+            if may_use_newer_table
+                && let Some(task) = added_task(shared, &setting, target, port, for_ingress)
+            {
+                may_use_newer_table = started.elapsed() < FIND_TASK_TIMEOUT;
+                preferred = Some(task);
+                continue 'tables;
+            }
             // When time is up, try only local tasks.
             if started.elapsed() >= FIND_TASK_TIMEOUT {
                 if endpoint.node == setting.node {
@@ -315,6 +326,27 @@ fn candidate_tasks<'a>(
         candidates.extend(endpoints.iter().filter(|endpoint| endpoint.own_network));
     }
     candidates
+}
+
+/// Returns a task of `target` that may accept a connection on `port` by the current table, but not
+/// by the `earlier` one. Prefers a task on a node that has not just failed.
+fn added_task(
+    shared: &LinksState,
+    earlier: &LinksSettings,
+    target: &str,
+    port: u16,
+    for_ingress: bool,
+) -> Option<TaskNumber> {
+    let current = shared.settings();
+    let destination = current.table.targets.get(target)?;
+    // Visitors must not reach a task before it is healthy.
+    if for_ingress && destination.is_starting {
+        return None;
+    }
+    let known = &earlier.table.targets.get(target)?.endpoints;
+    let candidates = candidate_tasks(&current.table, target, &destination.endpoints, port);
+    let added = candidates.into_iter().filter(|endpoint| !known.contains(endpoint));
+    added.min_by_key(|endpoint| shared.is_deprioritized(endpoint.node)).map(|it| it.task)
 }
 
 /// Returns whether to try a service's tasks again after all of them have failed. `started` is the
