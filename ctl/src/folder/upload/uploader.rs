@@ -103,8 +103,11 @@ impl Uploader {
         });
         move |name| {
             let tracked = || self.tracked.get_or_init(|| tracked_paths(&self.folder));
-            self.is_from_git
-                || prefix.as_ref().is_some_and(|it| tracked().contains(&[it, name].concat()))
+            // The repository's own files differ in each checkout, and must not pile up.
+            let is_tracked = |path: Vec<u8>| {
+                path == b"/.git" || path.starts_with(b"/.git/") || tracked().contains(&path)
+            };
+            self.is_from_git || prefix.as_ref().is_some_and(|it| is_tracked([it, name].concat()))
         }
     }
 }
