@@ -6,7 +6,7 @@
 use super::environments::{ClaimRules, project_in_message};
 use crate::logic::{levels, state::State};
 use disco_model::{
-    base::shell,
+    base::{per_node, shell},
     projects::{
         claim::{Claim, have_same_short_name},
         permissions::{Permission, Permissions},
@@ -19,6 +19,12 @@ use disco_model::{
     services::{container::MountSource, service::ServiceSpec, service_record::ServiceRecord},
 };
 use std::collections::BTreeMap;
+
+/// Returns the volumes that `spec` mounts, by the names under which their options are declared.
+fn named_volumes(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let mounts = spec.container.iter().flat_map(|container| &container.mounts);
+    mounts.filter_map(|mount| mount.source.volume()).map(per_node::declared_name)
+}
 
 /// Not frozen: replaying the log never calls these methods.
 impl State {
@@ -43,6 +49,10 @@ impl State {
         // A partial deploy skips some services, which the declaration calls untouched. Include them
         // for now, because the other services may share folders with them.
         let skipped = self.untouched_services(project, version, &scope, declaration);
+        let kept = skipped
+            .iter()
+            .filter(|(name, _)| scope.kept_if_undeclared.contains(&*project.short_name(name)));
+        self.inherit_options_of_kept_volumes(project, kept.map(|(_, spec)| spec), declaration);
         declaration.services.extend(skipped.clone());
         declaration.apply_volume_defaults(project);
         self.complete_storage(project, version, declaration);
@@ -58,6 +68,32 @@ impl State {
         declaration.services.extend(skipped);
         // Add the backup options that the script does not state itself, such as default schedules.
         self.complete_backups(project, version, declaration);
+    }
+
+    /// Copies into `declaration` the current options of the volumes that only the `kept` services
+    /// mount. A Compose file declares no options for the volumes of an inactive profile, which
+    /// would otherwise lose their backups, mirrors and sizes.
+    fn inherit_options_of_kept_volumes<'a>(
+        &self,
+        project: &ProjectName,
+        kept: impl Iterator<Item = &'a ServiceSpec>,
+        declaration: &mut Declaration,
+    ) {
+        let Some(current) = self.backup_options(project) else { return };
+        let declared = Vec::from_iter(declaration.services.values().flat_map(named_volumes));
+        for volume in kept.flat_map(named_volumes).filter(|volume| !declared.contains(volume)) {
+            let backups = &mut declaration.backups;
+            if let Some(options) = current.volumes.get(volume) {
+                let volumes = &mut backups.get_or_insert_default().volumes;
+                volumes.entry(volume.into()).or_insert_with(|| options.clone());
+            }
+            if let Some(size) = current.sizes.get(volume) {
+                backups.get_or_insert_default().sizes.entry(volume.into()).or_insert(*size);
+            }
+            if let Some(size) = current.disks.get(volume) {
+                backups.get_or_insert_default().disks.entry(volume.into()).or_insert(*size);
+            }
+        }
     }
 
     /// Removes from `declaration` the features that Disco did not have yet when `version` was
