@@ -293,6 +293,7 @@ FULL = [
     # The page of `disco ui` in Chromium, while nodes fall silent and services crash.
     scenes("watch/dashboard", needs=["chromium", "chromium-driver", "pebble", "tzdata"]),
     scenes("compose/habits"),
+    scenes("compose/colleagues"),
     scenes("compose/screens"),
     *(
         scenes(

@@ -38,6 +38,16 @@ pub fn read_env_file(text: &str) -> Result<BTreeMap<String, String>, String> {
     Ok(values)
 }
 
+/// Returns the values of an env file as far as the file alone decides them, so that they change only
+/// with an edit. A variable from outside stays as `$NAME`. An invalid file has no values.
+pub(crate) fn own_values(text: &str, syntax: Syntax) -> BTreeMap<String, String> {
+    let budget = SizeBudget::default();
+    let lookup = |name: &str, earlier_value: Option<&str>| {
+        Some(earlier_value.map_or_else(|| format!("${name}"), str::to_owned))
+    };
+    EnvFiles::new(&lookup, &budget).read(text, syntax).into_iter().flatten().collect()
+}
+
 /// Fails if the lines of an env file end with CR alone. As in Compose, that does not end a line.
 pub(crate) fn check_line_ends(text: &str) -> Result<(), &'static str> {
     let text = text.trim_end();

@@ -117,6 +117,8 @@ pub struct Stack {
     pub services: Vec<(String, Options<String, Json>)>,
     /// The project-wide names, like `blog-db`, of the services whose profiles are not active.
     pub inactive: Vec<String>,
+    /// The Compose file that first declares each service, by the service's project-wide name.
+    pub service_files: BTreeMap<String, String>,
     /// The names of all profiles.
     pub profiles: BTreeSet<String>,
     /// The merged Compose files with their variables expanded, as `disco config` prints them.
@@ -437,6 +439,8 @@ fn read_with(
     let runs_traefik = started.iter().any(|entry| side_services::is_traefik(entry));
     let profiles = services.0.iter().flat_map(overrides::profiles_of).flatten().collect();
     let inactive = inactive.iter().map(|entry| full_name(&name, &entry.name)).collect();
+    let file_of = |entry: &Entry| (full_name(&name, &entry.name), entry.place.file.name.clone());
+    let service_files = services.0.iter().map(file_of).collect();
     let services =
         declared.into_iter().map(|service| (full_name_of(&service), service.options)).collect();
     let shell_variables = variables.used_of_shell();
@@ -451,6 +455,7 @@ fn read_with(
         file,
         services,
         inactive,
+        service_files,
         profiles,
         document,
         shared_networks,

@@ -6,7 +6,7 @@
 
 use super::budget::{ENTRIES_MAX, SizeBudget};
 use super::dockerfile::{self, DOCKERFILE, is_dockerfile};
-use super::env_file::{EnvFiles, Syntax};
+use super::env_file::{EnvFiles, Syntax, own_values};
 use super::files::Files;
 use super::merge;
 use super::notes::Warnings;
@@ -185,11 +185,14 @@ impl Loader<'_> {
         // A teammate may have deployed a newer `PORT`, whose value the cluster does not reveal.
         // Replace each such variable with a placeholder text, so that `EXPOSE $PORT` fails instead
         // of using an outdated port.
+        self.tracker.record_implicit_env_file();
         let default = [folder.join(".env")];
         for file in if env_files.is_empty() { &default[..] } else { &env_files } {
             let file = self.files.name_of(file);
             let placeholders = self.tracker.placeholders_of(&file, |name| service_env.get(name));
-            service_env = service_env.with_overrides(placeholders);
+            service_env = service_env
+                .without(|name| self.tracker.stays_unset(&file, name))
+                .with_overrides(placeholders);
         }
         dockerfile::as_compose(self.files, (path, text), self.options, &service_env, &self.tracker)
     }
@@ -252,6 +255,17 @@ impl Loader<'_> {
                 }
             };
             let name = self.files.name_of(path);
+            // Note the unedited lines first, because later lines may refer to them.
+            let tracker = &variables.tracker;
+            for (line, is_unedited) in
+                tracker.lines(&name, path, || own_values(&text, Syntax::Normal))
+            {
+                if !variables.is_set_in_file(&line) {
+                    tracker.record_source(COMPOSE_INTERPOLATION, &line, &name, is_unedited);
+                }
+                // For a Dockerfile, the same file is also the service's `env_file`.
+                tracker.record_source(&name, &line, &name, is_unedited);
+            }
             let lines =
                 env.read(&text, Syntax::Normal).map_err(|error| format!("{name}:{error}"))?;
             variables.tracker.record_lines_of(&name, lines);

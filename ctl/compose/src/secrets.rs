@@ -225,6 +225,18 @@ impl Secrets {
         json!({ "secret": self.store(name, owner, value) })
     }
 
+    /// Like `keep`, for the content of `file` that the cluster already has in the secret `source`.
+    pub(crate) fn keep_stored(&self, name: &str, owner: &str, file: &str, source: &str) -> Value {
+        // The cluster replaces this text as it would replace the placeholder of a variable.
+        let placeholder = format!("stored content of {file}");
+        let secret = self.store(name, owner, placeholder.as_bytes());
+        let kept = Some(KeptValue { secret: Some(source.into()), is_whole: true });
+        let bytes = 0..placeholder.len();
+        let used = VariableUse { name: file.into(), bytes, kept, ..VariableUse::default() };
+        self.record_ranges(&secret, vec![used]);
+        json!({ "secret": secret })
+    }
+
     /// Returns a reference to an `external` secret, which the cluster has under its `name`, or else
     /// under its `key`.
     pub(crate) fn external(&self, key: &str, name: Option<String>) -> Value {
@@ -293,6 +305,9 @@ impl Stack {
             if let Place::Secret(name) | Place::PartOf(name) = &mut entry.place {
                 *name = final_name(name);
             }
+        }
+        for name in self.variables.secret_files.values_mut().flat_map(|file| &mut file.secret) {
+            *name = final_name(name);
         }
         self.each_secret(&mut |name| *name = final_name(name));
     }

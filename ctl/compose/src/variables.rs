@@ -7,7 +7,7 @@
 
 use super::budget::{SizeBudget, VALUE_BYTES};
 use super::notes::Warnings;
-use super::stored::{COMPOSE_INTERPOLATION, VariableTracker};
+use super::stored::{COMPOSE_INTERPOLATION, VariableTracker, cannot_hold_back};
 use super::yaml::{FilePosition, Map, Node, Text, TextStyle, Unset, Value};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,7 +56,27 @@ impl Variables {
     /// Returns the effective value of `${name}`: the local value, or a placeholder if the value
     /// stored in the cluster applies.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        let value = self.chosen(name);
+        if value.is_none() && self.unsent(name).is_some_and(|unsent| !unsent.is_empty()) {
+            self.tracker.record_left(COMPOSE_INTERPOLATION, name);
+        }
+        value
+    }
+
+    /// Like `get`, but leaves it to the caller to report an unsent line.
+    fn chosen(&self, name: &str) -> Option<&str> {
+        self.tracker.record_named(name);
         self.tracker.value(COMPOSE_INTERPOLATION, name, self.own(name))
+    }
+
+    /// Returns the local value of a variable, if it comes from an unedited line that is not sent.
+    fn unsent(&self, name: &str) -> Option<&str> {
+        self.own(name).filter(|_| self.tracker.stays_unsent(COMPOSE_INTERPOLATION, name))
+    }
+
+    /// Returns whether one of the env files that were read so far sets the variable.
+    pub(crate) fn is_set_in_file(&self, name: &str) -> bool {
+        self.sets.iter().any(|set| set.contains_key(name))
     }
 
     /// Returns the value of a `$name` that occurs inside an env file. `earlier` is the value that
@@ -96,6 +116,14 @@ impl Variables {
     /// Adds variables with a higher precedence than those of files.
     pub(crate) fn with_overrides(mut self, others: BTreeMap<String, String>) -> Variables {
         self.sets.insert(0, Rc::new(others));
+        self
+    }
+
+    /// Removes the files' variables for which `is_removed` returns true.
+    pub(crate) fn without(mut self, is_removed: impl Fn(&str) -> bool) -> Variables {
+        for set in &mut self.sets {
+            Rc::make_mut(set).retain(|name, _| !is_removed(name));
+        }
         self
     }
 
@@ -162,8 +190,31 @@ impl Variables {
         notes: &Warnings,
     ) -> Result<Text, String> {
         let mut unset = Vec::new();
-        let mut expanded =
-            expand(text, &|name| self.get(name).map(str::to_owned), budget, &mut unset);
+        let unsent_names = RefCell::new(BTreeSet::new());
+        let value_of = |name: &str| {
+            let value = self.chosen(name);
+            if value.is_none() && self.unsent(name).is_some() {
+                unsent_names.borrow_mut().insert(name.to_owned());
+            }
+            value.map(str::to_owned)
+        };
+        let mut expanded = expand(text, &value_of, budget, &mut unset);
+
+        // An unsent line matters only if it differs from the default that applies in its place.
+        for name in unsent_names.take() {
+            let with_line = |other: &str| {
+                let value = if other == name { self.own(other) } else { self.chosen(other) };
+                value.map(str::to_owned)
+            };
+            match (&expanded, expand_ignoring_unset(text, &with_line, budget)) {
+                (Ok(deployed), Ok(local)) if deployed.text == local.text => {}
+                (Err(_), Ok(_)) => return Err(position.error(cannot_hold_back(&name))),
+                _ => self.tracker.record_left(COMPOSE_INTERPOLATION, &name),
+            }
+            // The plan says that the line is held back, so do not call the variable unset.
+            unset.retain(|other| *other != name);
+        }
+
         // Some commands read the file only for the names of its services and volumes. For them, a
         // missing variable must not be an error. Retry with the value `1`, which most fields
         // accept.

@@ -15,10 +15,14 @@ use crate::{
         context::Context,
         env_files::EnvFiles,
         modules::{Draft, Modules, sources::Sources},
+        origin::Origin,
     },
     terminal::message::Failure,
 };
-use disco_compose::stored::{GIT, Known, Manifest, Memory, Place};
+use disco_compose::{
+    is_compose,
+    stored::{GIT, Git, Known, Manifest, Memory, Place, SecretFile},
+};
 use disco_model::{
     base::{codec, shell},
     projects::{plan_line::PlannedChange, project::ProjectName, variables::StoredVariables},
@@ -27,7 +31,7 @@ use proto::{
     v1::{self, project_read::Query, read_reply},
     wire::refusal::RefusalCode,
 };
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, path::Path};
 
 /// Reads what the cluster has stored about the Compose variables of `project`. Returns `None` if
 /// the cluster's release does not store variables.
@@ -75,12 +79,12 @@ pub async fn modules(
         ..Manifest::default()
     });
 
-    // The memory records which variables this folder has set before. If its file is damaged, treat
-    // the folder as one that never had any.
-    let memory = memory_file(context, project).map_or_else(Memory::default, |file| {
-        let salt = hex::encode(disco_pki::random_bytes::<16>());
-        context.json(&file).ok().flatten().unwrap_or(Memory { salt, ..Memory::default() })
-    });
+    let login = memory_file(context, project).and_then(|_| identity::deploy_login(context));
+    let memory = memory(context, project, cluster.has_version && login.is_none());
+    let mut deployed_text = String::new();
+    if memory.unedited.is_some() && manifest.named.is_none() {
+        deployed_text = text_of(deployed_sources(client, project).await);
+    }
 
     // Identify the folder by its path, by whether it has a `.env`, and for a remote cluster by the
     // `--env-file` flags. After a `git clean` or a forgotten flag it then counts as another folder,
@@ -105,8 +109,7 @@ pub async fn modules(
 
     let adjustments = &context.call.flags.adjustments;
     let flags = adjustments.variables.clone();
-    let login = memory_file(context, project).and_then(|_| identity::deploy_login(context));
-    let known = Known {
+    let mut known = Known {
         cluster,
         manifest,
         memory,
@@ -114,8 +117,15 @@ pub async fn modules(
         login,
         flags,
         is_outline: false,
+        git: Git(Some(is_tracked)),
+        deployed_text,
     };
-    let modules = Modules::collect_with(context, &known)?;
+    let mut modules = Modules::collect_with(context, &known)?;
+    let unlisted = Box::pin(unlisted_secret_files(client, project, &modules)).await?;
+    if !unlisted.is_empty() {
+        known.manifest.secret_files.extend(unlisted);
+        modules = Modules::collect_with(context, &known)?;
+    }
     Box::pin(check_own_files(client, context, project, &modules)).await?;
     known
         .flags
@@ -144,6 +154,99 @@ pub async fn modules(
         check_without_manifest(client, context, project, &modules, has_env).await?;
     }
     Ok(modules)
+}
+
+/// Reads the folder's record of its last deploy of `project`. Without a readable record, this is
+/// its first deploy. `is_existing` says that its values then count as unedited.
+fn memory(context: &Context, project: &ProjectName, is_existing: bool) -> Memory {
+    let Some(file) = memory_file(context, project) else { return Memory::default() };
+    context.json(&file).ok().flatten().unwrap_or_else(|| {
+        // Release 0.4.0 wrote no such record for a deploy without values.
+        let last_deploy = context.env_files().unwrap_or_default().remove(&project.to_string());
+        let has_deployed = last_deploy.is_some_and(|files| files.used.is_empty());
+        Memory {
+            salt: hex::encode(disco_pki::random_bytes::<16>()),
+            unedited: (is_existing && !has_deployed).then(Default::default),
+            ..Memory::default()
+        }
+    })
+}
+
+/// Returns whether git tracks the file at `path`, and the file that it links to.
+fn is_tracked(path: &Path) -> bool {
+    Repository::tracks(path)
+        && path.canonicalize().is_ok_and(|target| target == path || Repository::tracks(&target))
+}
+
+/// Returns a record for each unedited secret file that would replace a deployed one, although the
+/// cluster does not list it. Release 0.4.0 listed no files, so only a plan can compare them.
+async fn unlisted_secret_files(
+    client: &mut Client,
+    project: &ProjectName,
+    modules: &Modules,
+) -> Result<Vec<(String, SecretFile)>, Failure> {
+    let (known, findings) = (&modules.known, &modules.variables);
+    let mut files = findings.secret_files.clone();
+    files.retain(|name, _| {
+        findings.first_sent.contains(&(name.clone(), name.clone()))
+            && !known.flags.send.contains(name)
+    });
+    if files.is_empty() {
+        return Ok(Vec::new());
+    }
+    let sources = deployed_sources(client, project).await;
+    let paths = Vec::from_iter(sources.files.keys().cloned());
+    let text = text_of(sources);
+    files.retain(|name, _| {
+        let path = name.strip_prefix("./").unwrap_or(name);
+        paths.iter().any(|deployed| deployed == path) || text.contains(path)
+    });
+    if files.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let mut draft = Draft::new(modules.clone());
+    draft.scope.keeps_images = true;
+    let planned = client.plan(draft.request(project)).await;
+    let planned = planned.map_err(|e| e.failure("cannot plan").into_no())?;
+    let mut replaced = Vec::new();
+    for encoded_change in planned.changes.iter().filter_map(|change| change.coded.as_ref()) {
+        if let Some(PlannedChange::SecretsChanged { changed, .. }) =
+            PlannedChange::read(&encoded_change.into())
+        {
+            replaced.extend(changed);
+        }
+    }
+    // A plan that has failed compares nothing, and an empty file has no secret to compare.
+    let givers = Origin::of(&known.cluster).secret_givers;
+    let is_compared = planned.error.is_empty();
+    let record = |(name, file): (String, SecretFile)| {
+        let secret = match file.secret {
+            Some(secret) if replaced.contains(&secret) => secret,
+            Some(secret) if !is_compared && givers.contains_key(&secret) => secret,
+            Some(_) => return None,
+            None => secret_of_empty_file(modules, &name).filter(|it| givers.contains_key(it))?,
+        };
+        Some((name, SecretFile { secret: Some(secret), ..SecretFile::default() }))
+    };
+    Ok(files.into_iter().filter_map(record).collect())
+}
+
+/// Returns the name that the secret of the file `name` would have if the file was not empty.
+fn secret_of_empty_file(modules: &Modules, name: &str) -> Option<String> {
+    modules.stacks.iter().find_map(|stack| {
+        let mut secrets = stack.document["secrets"].as_object()?.iter();
+        let path = name.trim_start_matches(['.', '~', '/']);
+        let (key, _) = secrets
+            .find(|(_, secret)| secret["file"].as_str().is_some_and(|it| it.ends_with(path)))?;
+        Some(format!("{}-{key}", stack.name))
+    })
+}
+
+/// Joins the texts of the Compose files in `sources`.
+fn text_of(sources: Sources) -> String {
+    let compose_files = sources.files.into_iter().filter(|(file, _)| is_compose(file));
+    Vec::from_iter(compose_files.filter_map(|(_, text)| text)).join("\n")
 }
 
 /// Refuses a file with variables or secrets that this folder has deployed another environment of the
@@ -219,15 +322,14 @@ async fn check_own_files(
 /// Returns the files that the project's current version has read. The list is empty if the cluster
 /// does not tell, for example because the login is for another project.
 async fn deployed_files(client: &mut Client, project: &ProjectName) -> EnvFiles {
-    let current = version::versions(client, project).await.into_iter().find(|it| it.is_current);
-    let mut sources = None;
-    if let Some(current) = current
-        && let Ok(read_reply::Result::VersionFiles(files)) =
-            client.look_up(false, project, Query::VersionFiles(current.number)).await
-    {
-        sources = Sources::unpack(&files.sources);
-    }
-    EnvFiles::of_sources(project, sources.unwrap_or_default())
+    EnvFiles::of_sources(project, deployed_sources(client, project).await)
+}
+
+/// Returns the original files of the project's current version, or none if the cluster does not
+/// tell.
+async fn deployed_sources(client: &mut Client, project: &ProjectName) -> Sources {
+    let files = version::current_files(client, project).await;
+    files.and_then(|files| Sources::unpack(&files.sources)).unwrap_or_default()
 }
 
 /// Saves salted hashes of the variables that this folder has set, in a file in `.disco`. A later
@@ -243,18 +345,27 @@ pub fn remember(
     let memory = modules.known.next_memory(&modules.variables);
     let Some(file) = memory_file(context, project) else { return Ok(()) };
 
-    // The cluster remembers which folder sent each secret, by an id that is derived from the salt
-    // in this file. So a folder that has sent secrets needs the file even if it has no variables.
+    // The file also shows that this folder has deployed the project, so it is needed even without
+    // variables.
     let has_file = || matches!(context.json::<Memory>(&file), Ok(Some(_)));
-    let needs_salt = !modules.secrets.is_empty() && !has_file();
     let has_changed = memory != modules.known.memory;
     // A command that reads the configuration offline never loads the file, and leaves that id
     // (`checkout_id`) empty. Its blank `Memory` must not replace the file.
     let has_folder_id = !modules.known.checkout_id.is_empty();
-    if (has_changed || needs_salt) && has_folder_id {
+    if has_folder_id && (has_changed || !has_file()) {
         context.write_secret_json(&file, &memory)?;
     }
     context.remember_env_files(project, modules)
+}
+
+/// Records that the user has been told which unedited values differ from the project's.
+///
+/// # Errors
+/// The folder's record cannot be read or written.
+pub fn note_reported(context: &Context, project: &ProjectName) -> Result<(), Failure> {
+    let Some(file) = memory_file(context, project) else { return Ok(()) };
+    let Some(memory) = context.json::<Memory>(&file)? else { return Ok(()) };
+    context.write_secret_json(&file, &Memory { unreported: BTreeSet::new(), ..memory })
 }
 
 /// Returns the name of the file in `.disco` that records which variables this folder has set.

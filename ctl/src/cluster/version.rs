@@ -87,6 +87,15 @@ pub(super) async fn versions(client: &mut Client, project: &ProjectName) -> Vec<
     }
 }
 
+/// Returns the files of the project's current version, or `None` if the cluster does not tell.
+pub async fn current_files(client: &mut Client, project: &ProjectName) -> Option<v1::VersionFiles> {
+    let current = versions(client, project).await.into_iter().find(|it| it.is_current)?;
+    match client.look_up(false, project, Query::VersionFiles(current.number)).await {
+        Ok(read_reply::Result::VersionFiles(files)) => Some(files),
+        _ => None,
+    }
+}
+
 /// Records in `.disco` that this folder has seen the project's versions up to `number`, or all of
 /// them if that is `None`. A later apply then does not warn about replacing them. A write error
 /// only prints a warning.

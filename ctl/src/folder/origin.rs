@@ -23,6 +23,12 @@ pub struct Origin {
     /// For each secret that is not made from variables, the id (`Known::checkout_id`) of the folder
     /// that last changed it.
     pub secret_givers: BTreeMap<String, String>,
+    /// For each service that `-f` has added, the files that a deploy must read to remove it. `None`
+    /// if release 0.4.0 has deployed the version.
+    pub added_services: Option<BTreeMap<String, BTreeSet<String>>>,
+    /// The secrets of labels and of volumes' options, each with its stack. No service's spec refers
+    /// to them, so the cluster keeps them only while the versions include them.
+    pub common_secrets: BTreeMap<String, String>,
 }
 
 impl Origin {

@@ -131,7 +131,10 @@ fn is_value_from_this_folder(draft: &Draft, deployed: &Origin, variable: &Entry)
 /// `postgres://app:${PASSWORD}@db`, because its variables are checked individually instead.
 fn is_secret_of_another_folder(draft: &Draft, deployed: &Origin, secret: &str) -> bool {
     let state = &draft.modules.known;
-    let is_built_from_variables = state.cluster.composed.contains(secret);
+    // A file that a deploy has kept is stored like a variable.
+    let mut files = state.manifest.secret_files.values();
+    let is_built_from_variables = state.cluster.composed.contains(secret)
+        && !files.any(|file| file.secret.as_deref() == Some(secret));
     // Earlier releases recorded no variables, so there may be none to check instead.
     let are_all_variables_recorded = state.manifest.is_complete;
     if is_built_from_variables && are_all_variables_recorded {

@@ -51,7 +51,7 @@ coded! {
         /// project folder's values.
         VariablesKept = "variables_kept" { missing: Vec<String>, by_hand: Vec<String> },
         /// These variables are not sent, because their lines in the project folder were not edited
-        /// and the cluster has [newer values](docs/reference/secrets.md#which-value-counts).
+        /// and the cluster has [other values](docs/reference/secrets.md#which-value-counts).
         VariablesHeldBack = "variables_held_back" { variables: Vec<String> },
         /// The project folder has values for variables that differ from the stored ones
         /// (`replaced`), or are new (`added`).
@@ -319,7 +319,7 @@ impl PlannedChange {
                 }
             }
             VariablesHeldBack { variables } => format!(
-                "{}: not edited here, and the cluster has a newer value; `--send-var {}` sends \
+                "{}: not edited here, and the cluster has another value; `--send-var {}` sends \
                  this folder's value",
                 variables.join(", "),
                 variables.join(",")

@@ -2,10 +2,12 @@
 
 use super::{Service, entries, full_name};
 use crate::load::plain_path;
+use crate::stored::SecretFile;
 use crate::yaml::{Node, Value};
 use disco_model::base::digest::Digest;
 use disco_pki::sha256;
 use serde_json::{Map as Options, Value as Json, json};
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -152,16 +154,6 @@ fn read_local_file(
     let path = path_node.string()?;
     let file = plain_path(&position.file.folder.join(service.expand_tilde(&path, position)?));
     let bytes = service.shared.files.bytes(&file);
-
-    // Docker bind-mounts the file, so its own permissions apply where the request declares none.
-    // `adapt` lets Disco change the owner to the container's user. A declared `uid` rules that out.
-    let is_declared = |name: &String| {
-        request.permissions.contains_key(if name == "adapt" { "uid" } else { name })
-    };
-    let file_permissions: Vec<_> =
-        permissions_of(&file).into_iter().filter(|(name, _)| !is_declared(name)).collect();
-    request.permissions.extend(file_permissions);
-
     let bytes = bytes.map_err(|e| position.error(format!("cannot read {path}: {e}")))?;
     let mounted_file = MountedFile {
         service: full_name(service.shared.stack, service.name),
@@ -173,13 +165,57 @@ fn read_local_file(
 
     // A config in UTF-8 is written into the service's options as plain text. Secrets and binary
     // files are stored as secrets.
-    if section != "secrets"
-        && let Ok(text) = str::from_utf8(&bytes)
-    {
+    let mut permissions = permissions_of(&file);
+    let content = if mounted_file.is_secret {
+        // Outside of the project folder, the absolute path differs between checkouts.
+        let is_inside = file.starts_with(service.shared.files.project);
+        let name = SecretFile::name(if is_inside { &mounted_file.source } else { &path });
+        secret_content(service, &request.source, (&name, &file), &bytes, &mut permissions)
+    } else if let Ok(text) = str::from_utf8(&bytes) {
         service.shared.files.record_source(&file, text);
-        return Ok((json!(text), mounted_file));
+        json!(text)
+    } else {
+        service.shared.secrets.keep(&request.source, service.name, &bytes)
+    };
+
+    // Docker bind-mounts the file, so its own permissions apply where the request declares none.
+    // `adapt` lets Disco change the owner to the container's user. A declared `uid` rules that out.
+    permissions.retain(|name, _| {
+        !request.permissions.contains_key(if name == "adapt" { "uid" } else { name })
+    });
+    request.permissions.extend(permissions);
+    Ok((content, mounted_file))
+}
+
+/// Returns a reference to the secret for the entry `key` of `secrets`, whose local file has this
+/// `name`, `path` and `bytes`. If the cluster's content stays instead, so do its `permissions`.
+fn secret_content(
+    service: &Service,
+    key: &str,
+    (name, path): (&str, &Path),
+    bytes: &[u8],
+    permissions: &mut Options<String, Json>,
+) -> Json {
+    let (secrets, tracker) = (service.shared.secrets, &service.shared.variables.tracker);
+    let digest = hex::encode(sha256(bytes));
+    let (content, record) = match tracker.stored_secret_file(name, path, &digest) {
+        Some(stored) => {
+            let keep = |source: &String| secrets.keep_stored(key, service.name, name, source);
+            (stored.secret.as_ref().map_or(json!(""), keep), stored.clone())
+        }
+        None => (secrets.keep(key, service.name, bytes), tracker.sent_secret_file(name, &digest)),
+    };
+    if let Some(deployed) = record.permissions {
+        *permissions = deployed;
     }
-    Ok((service.shared.secrets.keep(&request.source, service.name, &bytes), mounted_file))
+    let record = SecretFile {
+        secret: content["secret"].as_str().map(str::to_owned),
+        permissions: Some(permissions.clone()),
+        services: BTreeSet::new(),
+        ..record
+    };
+    tracker.record_secret_file(name, full_name(service.shared.stack, service.name), record);
+    content
 }
 
 /// Returns the mode of a local secret or config file, and its owner if it is not world-readable.

@@ -295,11 +295,15 @@ fn read_files(
         let lines = match files.env_text(&absolute_path) {
             Err(e) if e.kind() == ErrorKind::NotFound && may_be_missing => None,
             Err(e) => return Err(item.place.error(format!("cannot read {path}: {e}"))),
-            Ok(text) => Some(
-                env_files
-                    .read(&text, syntax)
-                    .map_err(|error| item.place.error(format!("{path}:{error}")))?,
-            ),
+            Ok(text) => {
+                let tracker = &variables.tracker;
+                let values = || crate::env_file::own_values(&text, syntax);
+                for (line, is_unedited) in tracker.lines(&file, &absolute_path, values) {
+                    tracker.record_source(&file, &line, &file, is_unedited);
+                }
+                let lines = env_files.read(&text, syntax);
+                Some(lines.map_err(|error| item.place.error(format!("{path}:{error}")))?)
+            }
         };
 
         if lines.as_ref().is_some_and(|lines| !lines.is_empty()) {

@@ -73,6 +73,9 @@ fn check<'a>(
                 .reject_cluster_only_values(&text.text)
                 .map_err(|error| node.place.error(error))?;
             record_plain_text_variables(tracker, service, text);
+            if is_shown(path, &text.text) {
+                text.variable_parts.iter().for_each(|it| tracker.record_public_use(&it.variable));
+            }
         }
     }
     Ok(())
@@ -116,6 +119,41 @@ fn record_plain_text_variables(tracker: &VariableTracker, service: Option<&str>,
         if let Some(service) = service {
             tracker.record_plain_text_use(name, service);
         }
+    }
+}
+
+/// Returns whether the project's declarations certainly show `text`, the value of a field at `path`
+/// that holds no secret. Other such fields may be confidential, like a build's arguments.
+fn is_shown(path: &[&str], text: &str) -> bool {
+    const FIELDS: [&str; 16] = [
+        "image",
+        "platform",
+        "ports",
+        "expose",
+        "volumes",
+        "env_file",
+        "user",
+        "working_dir",
+        "hostname",
+        "container_name",
+        "restart",
+        "scale",
+        "cpus",
+        "mem_limit",
+        "mem_reservation",
+        "shm_size",
+    ];
+    match path {
+        // Of Traefik's labels, only the rules with the host names.
+        ["services", "labels"] => text.split('=').next().is_some_and(|it| it.ends_with(".rule")),
+        ["services", "labels", name] => name.ends_with(".rule"),
+        ["services", "deploy", "replicas" | "resources", ..]
+        | ["services", "x-disco", "public"]
+        | ["services", "x-disco", "public", "names"]
+        | ["volumes" | "networks", _, "name"]
+        | ["secrets" | "configs", _, "file"] => true,
+        ["services", field, ..] => FIELDS.contains(field),
+        _ => false,
     }
 }
 

@@ -4,7 +4,7 @@
 //! The cluster stores the variables of earlier deploys, which may have come from another checkout
 //! of the project. Where the local and the stored value differ, a `Verdict` says which one is used.
 
-use super::{Entry, Obstacle};
+use super::{Entry, Obstacle, SecretFile, deployed_files::NamesByStack, memory::LinesByFile};
 use disco_model::projects::plan_line::PlannedChange;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,6 +47,20 @@ pub struct Findings {
     pub value_files: BTreeSet<String>,
     /// The variables whose values from the shell of a CI run end with this deploy.
     pub ended: BTreeMap<String, EndedValue>,
+    /// The variables that the Compose files use, including those without a value.
+    pub named: NamesByStack,
+    /// The files of `secrets` that the services mount, by `SecretFile::name`.
+    pub secret_files: BTreeMap<String, SecretFile>,
+    /// The deployed services that stay although the files do not declare them.
+    pub kept_services: BTreeSet<String>,
+    /// What `Memory::unedited` has now for each file that was read.
+    pub unedited: LinesByFile,
+    /// The file and name of each unedited line that this deploy sends.
+    pub first_sent: BTreeSet<(String, String)>,
+    /// The variables and secret files that are unedited and unsent, and differ from the project's.
+    pub left: BTreeSet<String>,
+    /// Those of `left` that no finished deploy has told the user about.
+    pub unreported: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,7 +78,7 @@ pub enum Verdict {
     Kept,
     /// The value of `disco secret set` stays.
     Overridden,
-    /// The local value is older than the cluster's, so the stored value stays.
+    /// The local value is unedited, and older than the cluster's or never sent. So it is held back.
     LocalIsOutdated,
     /// The local value replaces the stored one.
     Replaces,
@@ -89,6 +103,17 @@ impl Findings {
         self.gaps.extend(other.gaps);
         self.env_files.extend(other.env_files);
         self.value_files.extend(other.value_files);
+        for (stack, names) in other.named {
+            self.named.entry(stack).or_default().extend(names);
+        }
+        for (name, file) in other.secret_files {
+            let services = file.services.clone();
+            self.secret_files.entry(name).or_insert(file).services.extend(services);
+        }
+        self.unedited.extend(other.unedited);
+        self.first_sent.extend(other.first_sent);
+        self.left.extend(other.left);
+        self.unreported.extend(other.unreported);
         for (name, ended) in other.ended {
             let services = ended.services.clone();
             self.ended.entry(name).or_insert(ended).services.extend(services);
@@ -120,7 +145,7 @@ impl Findings {
         if !missing.is_empty() || !by_hand.is_empty() {
             notes.push(PlannedChange::VariablesKept { missing, by_hand });
         }
-        // A local value is not deployed ("held back") if somebody has since deployed a newer one.
+        // An unedited local value does not replace the cluster's. It is "held back".
         let variables = self.names(Verdict::LocalIsOutdated);
         if !variables.is_empty() {
             notes.push(PlannedChange::VariablesHeldBack { variables });

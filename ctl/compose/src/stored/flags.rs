@@ -1,7 +1,7 @@
 //! The flags `--send-var` and `--remove-var`.
 //!
-//! The cluster stores the values of a project's Compose variables. A local value that is older than
-//! the cluster's is normally "held back", that is, not deployed; `--send-var` deploys it anyway.
+//! The cluster stores the values of a project's Compose variables. An unedited local value is
+//! normally "held back", that is, not deployed; `--send-var` deploys it anyway.
 //! `--remove-var` deletes a stored value.
 
 use super::{Findings, memory::DELETED};
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VariableFlags {
-    /// The variables whose local values are deployed even if the cluster has newer ones.
+    /// The variables and secret files whose local values are deployed even if they are unedited.
     pub send: BTreeSet<String>,
     pub remove: BTreeSet<String>,
     /// Set for `up`, `apply` and `plan`. Other commands keep the values of an earlier CI run.

@@ -11,6 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Stands in place of a digest for a line that an `env_file` has had, and no longer has.
 pub(super) const DELETED: &str = "deleted";
 
+/// The digests of lines, by their files and names. A file of `secrets` counts as one line.
+pub(super) type LinesByFile = BTreeMap<String, BTreeMap<String, String>>;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Memory {
@@ -30,6 +33,11 @@ pub struct Memory {
     /// the cluster's newer value. If the cluster still or again has that newer value, restoring the
     /// old line does not count as an edit.
     pub before_edit: BTreeMap<String, (BTreeSet<String>, u64)>,
+    /// The lines that each untracked file had when a deploy first read it, and that were neither
+    /// edited nor sent since. `None` unless the project existed before this folder's first deploy.
+    pub unedited: Option<LinesByFile>,
+    /// See `Findings::unreported`.
+    pub unreported: BTreeSet<String>,
 }
 
 /// Returns the variables that an apply sets or removes. The apply has read the cluster's list at
@@ -68,6 +76,7 @@ impl Memory {
         let mut memory = self.clone();
         memory.record_used_variables(findings, read_ms);
         memory.record_unused_lines(findings, read_ms);
+        memory.record_unedited_lines(findings);
         for change in changes_of_apply(findings, read_ms) {
             // The line that this apply deploys is now in sync with the cluster.
             memory.record_own_change(change, findings, stored, read_ms);
@@ -82,6 +91,27 @@ impl Memory {
         // that this apply ends, so that a retry ends them too if this apply fails.
         memory.replaced.extend(findings.ended_overrides.clone());
         memory
+    }
+
+    /// Saves which lines are still unedited and unsent.
+    fn record_unedited_lines(&mut self, findings: &Findings) {
+        let Some(unedited) = &mut self.unedited else { return };
+        unedited.extend(findings.unedited.clone());
+        for (file, name) in &findings.first_sent {
+            if let Some(lines) = unedited.get_mut(file) {
+                lines.remove(name);
+            }
+        }
+        self.counted_ms.retain(|name, _| !findings.left.contains(name));
+        self.unreported.clone_from(&findings.unreported);
+    }
+
+    /// Returns whether this folder's line for the variable was never sent, and did not have the
+    /// cluster's value `stored`. Deleting such a line says nothing about that value.
+    pub(super) fn was_never_in_sync(&self, stored: &Entry) -> bool {
+        let mut files = self.unedited.iter().flat_map(BTreeMap::values);
+        files.any(|lines| lines.contains_key(&stored.name))
+            && self.counted_ms.get(&stored.name) < Some(&stored.given_ms)
     }
 
     /// Remembers the old value of the variable `name`, if it was outdated and the user has now

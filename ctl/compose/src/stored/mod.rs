@@ -4,6 +4,7 @@
 //! The cluster does not reveal the values. It only lists the deployed variables in a [`Manifest`].
 //! Comparing the local files with that list yields [`Findings`], a report on each variable.
 
+mod deployed_files;
 mod fields;
 mod findings;
 mod flags;
@@ -11,11 +12,14 @@ mod ledger;
 mod memory;
 mod shell_values;
 
+pub use deployed_files::{Git, SecretFile};
 pub(crate) use fields::{VOLUME, check_fields, secret_start};
 pub use findings::{EndedValue, Findings, Verdict};
 pub use flags::VariableFlags;
 pub use ledger::PROJECT_NAME;
-pub(crate) use ledger::{COMPOSE_INTERPOLATION, VariableTracker, has_placeholder};
+pub(crate) use ledger::{
+    COMPOSE_INTERPOLATION, VariableTracker, cannot_hold_back, has_placeholder,
+};
 pub use memory::Memory;
 
 use disco_model::projects::variables::StoredVariables;
@@ -46,6 +50,9 @@ pub struct Known {
     /// Whether the command needs only the names of services and volumes. A missing variable is then
     /// not an error.
     pub is_outline: bool,
+    pub git: Git,
+    /// The text of the deployed Compose files, if it is needed in place of `Manifest::named`.
+    pub deployed_text: String,
 }
 
 /// The list of a project's variables that the cluster stores with each deployed version. It says
@@ -71,6 +78,11 @@ pub struct Manifest {
     pub env_files: BTreeSet<String>,
     /// The variables of `entries` that the files no longer read.
     pub unused: BTreeSet<String>,
+    /// The variables that each stack's files use, including those without a value. `None` if
+    /// release 0.4.0 has stored the list.
+    pub named: Option<deployed_files::NamesByStack>,
+    /// The files of `secrets`, by `SecretFile::name`.
+    pub secret_files: BTreeMap<String, SecretFile>,
 }
 
 /// The record of one variable in the cluster's list. It does not contain the value.
@@ -93,6 +105,10 @@ pub struct Entry {
     /// If the value belongs to a login: the values that it has replaced, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<Entry>,
+    /// The value itself, if it is public anyway, as in `image: app:${TAG}`. The cluster cannot
+    /// insert a stored value into such a field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub public: Option<String>,
 }
 
 /// Where the cluster stores the value of a variable.
@@ -357,6 +373,8 @@ impl Known {
             is_complete: old.is_complete || applies_all,
             env_files,
             unused,
+            named: Some(self.next_named(findings, applies_all)),
+            secret_files: self.next_secret_files(findings, applies_all, is_sent),
         }
     }
 

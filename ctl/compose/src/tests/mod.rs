@@ -21,6 +21,7 @@ mod schema;
 mod stacks;
 mod stored;
 mod team;
+mod unedited;
 
 use super::{Stack, read, read_options::ReadOptions, script::one_line};
 use serde_json::{Map, Value, json};

@@ -71,7 +71,7 @@ impl Team {
             checkout_id: folder.into(),
             login: None,
             flags: VariableFlags::new(&after('+'), &after('-')),
-            is_outline: false,
+            ..Known::default()
         };
         let mut reading = ReadOptions::default();
         *reading.adjustments.known = known.clone();

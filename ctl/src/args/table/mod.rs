@@ -273,7 +273,7 @@ pub(super) const DELETE_FILES: Repeated = repeated(
 pub(super) const SEND_VAR: Repeated = repeated(
     "send-var",
     "NAME...",
-    "send your value of this variable, even if the cluster has a newer one",
+    "send your value of this variable or secret file, even if it is unedited",
 );
 pub(super) const REMOVE_VAR: Repeated = repeated(
     "remove-var",

@@ -7,7 +7,7 @@
 use super::Modules;
 use crate::{
     folder::origin::Origin,
-    terminal::{names, out::Out},
+    terminal::{names, out::Out, text::plain},
 };
 use disco_compose::{
     ServiceImage, Stack, mounts_of,
@@ -43,7 +43,7 @@ pub struct Draft {
     pub requested_build: Option<BuildFlags>,
     /// The services that get new anonymous volumes.
     pub renewed: BTreeSet<String>,
-    /// What the version records about this folder. Filled in just before the version is sent.
+    /// What the version records about this folder. It is complete just before the version is sent.
     pub origin: Origin,
 }
 
@@ -91,15 +91,36 @@ impl Draft {
         }
     }
 
-    /// Warns of each deployed service that stays although no Compose file declares it.
+    /// Returns whether the Compose files still have `service` although this call does not select
+    /// it, because its profile is inactive or it comes from a file of an earlier `-f`.
+    pub fn is_unselected(&self, service: &str) -> bool {
+        if self.modules.stack_services.contains_key(service) {
+            !self.modules.needs.contains_key(service)
+        } else {
+            self.unread_file_of(service).is_some()
+        }
+    }
+
+    /// If `-f` has added `service` from a file that this call does not read, returns that file.
+    pub fn unread_file_of(&self, service: &str) -> Option<&String> {
+        let files = self.origin.added_services.as_ref()?.get(service)?;
+        files.iter().find(|file| !self.modules.sources.files.contains_key(*file))
+    }
+
+    /// Names each deployed service that stays although no Compose file of this call has it.
     pub fn warn_of_kept_orphans(&self, out: Out) {
         let kept = self.scope.kept_if_undeclared.iter();
-        for orphan in kept.filter(|name| !self.modules.stack_services.contains_key(*name)) {
-            out.say(format!(
-                "warning: the Compose file has no service for {}; `disco up --remove-orphans` \
-                 removes it",
-                names::shown(orphan)
-            ));
+        for service in kept.filter(|name| !self.modules.stack_services.contains_key(*name)) {
+            let name = names::shown(service);
+            out.say(match self.unread_file_of(service) {
+                Some(file) => plain(&format!(
+                    "keeping {name}, which came from {file}; `disco down {name}` removes it"
+                )),
+                None => format!(
+                    "warning: the Compose file has no service for {name}; `disco up \
+                     --remove-orphans` removes it"
+                ),
+            });
         }
     }
 
@@ -187,7 +208,9 @@ impl Draft {
     pub fn manifest(&self) -> Manifest {
         let secrets = self.secrets();
         let is_sent = |name: &String| secrets.contains_key(name);
-        self.modules.known.next_manifest(&self.variables(), self.scope.only.is_empty(), is_sent)
+        let kept_services = self.scope.kept_if_undeclared.clone();
+        let findings = Findings { kept_services, ..self.variables() };
+        self.modules.known.next_manifest(&findings, self.scope.only.is_empty(), is_sent)
     }
 
     /// Builds the request that asks the cluster what deploying this draft would change.

@@ -39,7 +39,7 @@ use disco_model::{
     },
     projects::{
         scope::VersionScope,
-        variables::{Composition, VariableUse},
+        variables::{Composition, KeptValue, VariableUse},
     },
 };
 use disco_script::{CALLERS_ENV, LOCAL_RUN, is_built_in, read_file, resolve};
@@ -361,6 +361,16 @@ impl Modules {
             0 | 1 => ENTRY.to_owned(),
             many => format!("{ENTRY} and {} more", many - 1),
         }
+    }
+
+    /// Adds the secret `name` of `stack` with the value that the cluster has for it.
+    pub fn keep_stored_secret(&mut self, name: &str, stack: &str) {
+        // The cluster replaces the one byte as it would replace the placeholder of a variable.
+        let kept = Some(KeptValue { secret: Some(name.into()), is_whole: true });
+        let used = VariableUse { name: name.into(), bytes: 0..1, kept, ..VariableUse::default() };
+        self.uses.insert(name.into(), vec![used]);
+        self.secrets.insert(name.into(), b"?".to_vec());
+        self.secret_owners.insert(name.into(), stack.into());
     }
 
     /// Encodes the positions of the variables within a secret, for a request.

@@ -27,6 +27,10 @@ impl VariableTracker {
         let Some(local_value) = local_value else {
             return self.resolve_without_local_value(file, name, FileState::Present);
         };
+        if self.stays_unsent(file, name) && !self.comes_from_shell(file, name, local_value) {
+            return self.use_deployed_value(file, name, local_value);
+        }
+        self.record_sent(file, name);
         if self.is_overridden(file, name, local_value) {
             return Some(self.use_override(file, name, local_value));
         }
@@ -111,6 +115,7 @@ impl VariableTracker {
             digest: self.known.digest(name, local_value),
             given_ms: self.known.given_ms(),
             replaced: Vec::new(),
+            public: None,
         }
     }
 
@@ -124,6 +129,15 @@ impl VariableTracker {
         is_set_in_file: bool,
     ) -> Option<String> {
         let Some(local_value) = local_value else { return self.nested_without_local_value(name) };
+
+        if let Some(value) = self.nested_unedited(name, local_value) {
+            // Keep the variable in the cluster's list, but do not add it.
+            if !is_set_in_file && self.stays_unsent(COMPOSE_INTERPOLATION, name) {
+                _ = self.value(COMPOSE_INTERPOLATION, name, Some(local_value));
+            }
+            self.record_secret_set_obstacle(name, Obstacle::Nested);
+            return Some(value);
+        }
 
         // If `PASSWORD` comes from outside this file, register it as if the Compose file had used
         // `${PASSWORD}`, so that the cluster stores it. Only that side effect is needed.
@@ -221,6 +235,12 @@ impl VariableTracker {
         }
     }
 
+    /// Returns whether the env file `file` has a line for `name` that stays unsent, so that the
+    /// variable is unset.
+    pub(crate) fn stays_unset(&self, file: &str, name: &str) -> bool {
+        self.stays_unsent(file, name) && self.stored(file, name).is_none()
+    }
+
     /// Returns placeholders, by variable name, for those variables of the env file `file` whose
     /// value must come from the cluster. `local_value` looks up a variable's local value.
     pub(crate) fn placeholders_of<'a>(
@@ -233,8 +253,13 @@ impl VariableTracker {
         for (entry, placeholder) in stored_for_file {
             let name = &entry.name;
             if let Some(local_value) = local_value(name) {
-                // The cluster's value replaces a local one that is outdated.
-                if self.is_local_value_outdated(file, name, local_value) {
+                // The cluster's value replaces a local one that is outdated, or stays unsent.
+                if self.stays_unsent(file, name) {
+                    if entry.digest != self.known.digest(name, local_value) {
+                        self.record_verdict(name, Verdict::LocalIsOutdated);
+                        placeholders.insert(name.clone(), placeholder.clone());
+                    }
+                } else if self.is_local_value_outdated(file, name, local_value) {
                     self.record_verdict(name, Verdict::LocalIsOutdated);
                     placeholders.insert(name.clone(), placeholder.clone());
                 }

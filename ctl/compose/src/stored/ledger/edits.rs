@@ -83,7 +83,7 @@ impl VariableTracker {
 
     /// Returns whether `local_value` comes from the shell, either directly or through a line of an
     /// `env_file` that passes the shell's variable on.
-    fn comes_from_shell(&self, file: &str, name: &str, local_value: &str) -> bool {
+    pub(super) fn comes_from_shell(&self, file: &str, name: &str, local_value: &str) -> bool {
         let read = self.used_values.borrow();
         let interpolated = read.get(name).and_then(|files| files.get(COMPOSE_INTERPOLATION));
         self.shell_names.contains(name)
@@ -101,7 +101,7 @@ impl VariableTracker {
     /// Returns the digest by which later commands detect an edit of this value. Placeholders for
     /// outdated variables inside it are first changed back to their local values, because holding
     /// them back is not an edit.
-    fn line_digest(&self, value: &str) -> String {
+    pub(super) fn line_digest(&self, value: &str) -> String {
         let mut line = value.to_owned();
         for (placeholder, local_value) in self.local_values_by_placeholder.borrow().iter() {
             line = line.replace(placeholder, local_value);

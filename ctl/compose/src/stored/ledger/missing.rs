@@ -55,6 +55,10 @@ impl VariableTracker {
         stored: &Entry,
         file_state: FileState,
     ) -> bool {
+        if self.known.memory.was_never_in_sync(stored) {
+            return false;
+        }
+
         // A checkout can always take back a value that it deployed itself.
         let mut is_deleted = stored.was_deployed_by(&self.known.checkout_id);
 
@@ -125,7 +129,8 @@ impl VariableTracker {
         self.drop_stored_value(entry);
         let given_ms = self.known.given_ms();
         let (place, replaced) = (Place::Nowhere, Vec::new());
-        let removal = Entry { place, digest: None, given_ms, replaced, ..entry.clone() };
+        let removal =
+            Entry { place, digest: None, public: None, given_ms, replaced, ..entry.clone() };
         self.findings.borrow_mut().removed.push(removal);
     }
 }

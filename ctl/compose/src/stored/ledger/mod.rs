@@ -8,11 +8,12 @@ mod choice;
 mod edits;
 mod missing;
 mod ranges;
+mod unedited;
 
 use super::{Entry, Findings, Known, Obstacle, Place, Verdict};
 use disco_model::projects::variables::{KeptValue, VariableUse};
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
     ops::Range,
 };
@@ -56,6 +57,12 @@ pub(crate) struct VariableTracker {
     local_values_by_placeholder: RefCell<BTreeMap<String, String>>,
     /// For each variable of `.env` and of the files that replace it, the file whose line counts.
     files_by_line: RefCell<BTreeMap<String, String>>,
+    /// For each variable that comes from an unedited line, the file of that line. The key is the
+    /// service's `env_file` or `COMPOSE_INTERPOLATION`, and the variable's name.
+    unedited_sources: RefCell<BTreeMap<(String, String), String>>,
+    has_implicit_env_file: Cell<bool>,
+    /// The variables whose values everybody sees who may read the services' declarations.
+    public_names: RefCell<BTreeSet<String>>,
     /// The output, which goes into the plan that the user sees.
     findings: RefCell<Findings>,
 }
@@ -234,8 +241,10 @@ impl VariableTracker {
         // the secret that holds its value, so that a checkout which lacks the value can reuse it.
         // An empty value (`Place::Empty`) needs no secret.
         let mut findings = self.findings.borrow().clone();
+        findings.named.entry(self.stack.clone()).or_default();
         for values_by_file in self.used_values.take().into_values() {
             for (mut entry, value) in values_by_file.into_values() {
+                entry.public = self.is_public(&entry, &value).then(|| value.clone());
                 if entry.place != Place::Empty {
                     entry.place = self.place_of_value(&entry, value, secrets);
                 }
@@ -248,6 +257,18 @@ impl VariableTracker {
             }
         }
         findings
+    }
+
+    /// Returns whether `value` is the value of the variable `entry`, and is no secret. Compose's
+    /// own variables for files and profiles never are.
+    fn is_public(&self, entry: &Entry, value: &str) -> bool {
+        let name = entry.name.as_str();
+        let selects_services =
+            ["COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR", "COMPOSE_PROFILES"].contains(&name);
+        entry.file == COMPOSE_INTERPOLATION
+            && (selects_services || self.public_names.borrow().contains(name))
+            && !has_placeholder(value)
+            && entry.digest == self.known.digest(name, value)
     }
 
     /// Returns which of the `secrets` holds this `value` of the variable `entry`. If a later deploy
@@ -286,6 +307,11 @@ impl VariableTracker {
     /// Records that `service` uses the variable `name` in a field that cannot hold a secret.
     pub(crate) fn record_plain_text_use(&self, name: &str, service: &str) {
         self.findings.borrow_mut().plain_text_uses.insert((name.into(), service.into()));
+    }
+
+    /// Records that the whole value of the variable `name` is in a field that plans show.
+    pub(crate) fn record_public_use(&self, name: &str) {
+        self.public_names.borrow_mut().insert(name.into());
     }
 
     pub(crate) fn record_unset_in_secret_field(&self, name: &str) {
@@ -363,10 +389,11 @@ impl VariableTracker {
     }
 }
 
-fn cannot_hold_back(name: &str) -> String {
+/// Returns the error for a held-back line whose field cannot do without a local value.
+pub(crate) fn cannot_hold_back(name: &str) -> String {
     format!(
-        "the line {name} is held back, because the project has a newer value, but the cluster \
-         cannot use its stored value in this field: write the new value into the line, or set \
-         {name} in the shell; `disco up --send-var {name}` deploys your older value"
+        "the line {name} is held back, because you have not edited it, but the cluster has no \
+         value that it can use in this field: write the project's value into the line, or set \
+         {name} in the shell; `disco up --send-var {name}` deploys your value"
     )
 }

@@ -7,17 +7,21 @@ pub mod bootstrap;
 mod client_edits;
 mod gather;
 mod left_stopped;
+mod left_values;
 mod origin;
 mod overwritten_files;
 mod reads;
 mod settle;
+mod undeclared;
 mod wait;
 
 pub use client_edits::ClientEdits;
 pub use gather::Planner;
 pub use left_stopped::LeftStopped;
+pub use left_values::report_left_values;
 pub use reads::group_planning_reads;
 pub use settle::{Settled, cancel_failed_version, retry_while_stale, stale};
+pub use undeclared::keep_unselected;
 pub use wait::WaitOptions;
 
 use super::history;
@@ -53,8 +57,10 @@ pub async fn run(
         draft.modules.warn(session.out);
 
         // Plan, confirm and send the draft. Then wait for the rollout, unless `waits` is false.
-        run_with(&mut session, draft, intent, WaitOptions { skips: !waits, ..Default::default() })
-            .await
+        let modules = draft.modules.clone();
+        let wait_options = WaitOptions { skips: !waits, ..Default::default() };
+        let exit = run_with(&mut session, draft, intent, wait_options).await?;
+        report_left_values(&session, &modules, intent.caller).map(|()| exit)
     })
     .await
 }

@@ -80,6 +80,7 @@ pub fn for_new_version(
         ports: ports_to_record(draft, plan, before, &deployed),
         // For each secret, this records which project folder has last changed its value.
         secret_givers: update_secret_givers(deployed.secret_givers, modules, plan),
+        ..draft.origin.clone()
     }
 }
 
@@ -165,7 +166,10 @@ fn update_secret_givers(
 
     // Drop removed secrets. Also drop those that are built from Compose variables, like
     // `postgres://app:${PASSWORD}@db`, because each variable's origin is tracked separately.
-    let is_built_from_variables = |name: &str| modules.composition(name).is_some();
+    let files = || modules.variables.secret_files.values();
+    let is_built_from_variables = |name: &str| {
+        modules.composition(name).is_some() && !files().any(|it| it.secret.as_deref() == Some(name))
+    };
     givers.retain(|name, _| modules.secrets.contains_key(name) && !is_built_from_variables(name));
     givers
 }

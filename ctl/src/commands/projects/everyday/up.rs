@@ -14,7 +14,10 @@ use crate::{
     },
     commands::{
         projects::{
-            apply::{Planner, WaitOptions, group_planning_reads, retry_while_stale},
+            apply::{
+                Planner, WaitOptions, group_planning_reads, keep_unselected, report_left_values,
+                retry_while_stale,
+            },
             from_docker,
         },
         session::ClusterSession,
@@ -94,7 +97,18 @@ pub async fn run(
     };
     let started =
         retry_while_stale(out, async || start(&mut session, &args, intent, is_new).await).await?;
-    after_start(&global, spawner, &mut session, &args, intent.caller, &project, started).await
+    // The rest is deployed, so values that were left fail the command only at its end.
+    let left = report_left_values(&session, &started.draft.modules, intent.caller);
+    let exit =
+        after_start(&global, spawner, &mut session, &args, intent.caller, &project, started).await;
+    match (left, exit) {
+        (Err(left), Ok(_)) => Err(left),
+        (Err(left), Err(failure)) => {
+            out.complain(&left);
+            Err(failure)
+        }
+        (Ok(()), exit) => exit,
+    }
 }
 
 /// Returns a copy of `global` in which the flags of `up`, such as `--scale`, have become
@@ -374,25 +388,15 @@ async fn draft(
         draft.modules.stack_service(name)?.ok_or_else(|| draft.modules.no_service(name))?;
     }
 
-    // Decide what happens to deployed services that the active Compose files do not declare.
-    // Orphans, which no profile declares, are removed with `--remove-orphans`, and also with
-    // `--yes` if neither a service nor a file is named.
-    let compose_services =
-        before.services.iter().filter(|service| draft.modules.is_of_stack(&project, service));
-    let existing: Vec<String> =
-        compose_services.map(|service| project.short_name(&service.name).into_owned()).collect();
+    // Orphans are removed with `--remove-orphans`, and also with `--yes` if neither a service nor a
+    // file is named. They must be listed for removal only if services are named: a whole apply
+    // removes whatever it lacks.
+    let orphans = keep_unselected(session, &mut draft, before).await?;
     let is_whole_project = args.services.is_empty();
-    let removes_orphans =
-        args.removes_orphans || args.yes && is_whole_project && !intent.has_file_flag;
-    for name in existing.into_iter().filter(|name| !draft.modules.needs.contains_key(name)) {
-        // Keep a service of an inactive profile, and keep an orphan unless its removal was
-        // requested. An orphan must be listed for removal only if services are named: a whole apply
-        // removes whatever it lacks.
-        if draft.modules.stack_services.contains_key(&name) || !removes_orphans {
-            draft.scope.kept_if_undeclared.insert(name);
-        } else if !is_whole_project {
-            draft.scope.removed.insert(name);
-        }
+    if !(args.removes_orphans || args.yes && is_whole_project && !intent.has_file_flag) {
+        draft.scope.kept_if_undeclared.extend(orphans);
+    } else if !is_whole_project {
+        draft.scope.removed.extend(orphans);
     }
 
     let named = args.services.iter().chain(&args.exit_code_from);

@@ -7,7 +7,7 @@
 pub(super) mod anonymous_volumes;
 mod refusal;
 
-use super::{origin, reads};
+use super::{origin, reads, undeclared};
 use crate::{
     cluster::{
         client::feature_level,
@@ -74,17 +74,12 @@ impl Planner {
         intent.resets_options = session.context.call.flags.resets_options;
 
         // A version for the whole project removes what it lacks, but the files of `-f` may be only
-        // some of the project's files. `disco up` has already chosen the services to keep.
+        // some of the project's files. `disco up` has already chosen the orphans to keep.
         intent.has_file_flag |= !session.context.call.flags.files.is_empty();
-        if intent.has_file_flag && !intent.command.is_up() && draft.scope.only.is_empty() {
-            let Draft { modules, scope, .. } = &mut draft;
-            for service in rollout::scope::declared(&before, &project) {
-                let name = project.short_name(&service.name).into_owned();
-                if modules.is_of_stack(&project, service)
-                    && !modules.stack_services.contains_key(&name)
-                {
-                    scope.kept_if_undeclared.insert(name);
-                }
+        let orphans = undeclared::keep_unselected(session, &mut draft, &before).await?;
+        if !intent.command.is_up() && draft.scope.only.is_empty() {
+            if intent.has_file_flag {
+                draft.scope.kept_if_undeclared.extend(orphans);
             }
             if intent.command == Command::Apply {
                 draft.warn_of_kept_orphans(session.out);
@@ -120,6 +115,10 @@ impl Planner {
         // Compose. Both would then use the same volume. With `--yes`, remove such orphans and ask
         // for a new plan. The images are uploaded already, so that step is not repeated.
         let orphans = Vec::from_iter(plan.lines.iter().filter_map(Line::orphan_sharing_volume));
+        let would_remove = self.intent.caller.says_yes() || self.intent.removes_orphans;
+        if would_remove && !plan.stores_nothing(&self.intent) {
+            undeclared::check_none_is_unselected(&self.draft, &orphans)?;
+        }
         if let (Some(orphan), true) = (orphans.first(), self.intent.caller.says_yes()) {
             // With `-f`, the orphan may as well be a service of another file, which must stay.
             if self.intent.has_file_flag && !plan.stores_nothing(&self.intent) {
