@@ -209,8 +209,6 @@ pub(crate) const FEWER_INTERRUPTIONS: u32 = 12;
 pub(crate) const INHERITED_PLACES: u32 = 15;
 /// A version can give containers new mounted files while they keep their own files.
 pub(crate) const RESTARTS_WITH_FILES: u32 = 12;
-/// The leader lets the `disco run` of a deploy certificate change the planned host name.
-pub const RUN_HOST_NAMES: u32 = 13;
 /// A failover restarts the services that were deployed after the backup of their database.
 pub(crate) const FAILOVER_RESTARTS: u32 = 13;
 
@@ -273,6 +271,8 @@ pub(crate) const SHARED_FILES: u32 = disco_model::volumes::local_files::SHARED_F
 pub(crate) const VOLUME_NAMES: u32 = 14;
 /// The new volume of a path with letters outside ASCII has a hash in its name.
 pub(crate) const UNIQUE_FOLDER_NAMES: u32 = 15;
+/// The state records which upload each folder in a volume must have.
+pub(crate) const WANTED_UPLOADS: u32 = 15;
 /// An update that must stop first waits until the node has its changed uploads.
 pub const EARLY_UPLOADS: u32 = 14;
 /// A single server without a backup destination makes scheduled backups on its own disk.

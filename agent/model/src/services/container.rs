@@ -618,6 +618,14 @@ impl LocalFiles {
         }
     }
 
+    /// Whether both have the same content, even if it was packed with other file times.
+    pub fn has_same_upload(&self, other: &LocalFiles) -> bool {
+        match (self.fingerprint, other.fingerprint) {
+            (Some(own), Some(others)) => own == others,
+            _ => self.packed == other.packed,
+        }
+    }
+
     /// The path as cluster.js has it, without the name of the project.
     pub fn declared_path(&self) -> &str {
         &self.path[self.path.find("./").unwrap_or(0)..]

@@ -19,6 +19,7 @@ use crate::{
     },
     volumes::{
         first_start::{NewVolumeUse, import::ImportsByVolume},
+        local_part::NewerUpload,
         local_volumes::VolumeMerge,
         presence::FolderOrder,
     },
@@ -278,6 +279,10 @@ pub struct TaskOrder {
     #[n(23)]
     #[cbor(default)]
     pub merges: Vec<VolumeMerge>,
+    /// The uploads of other services that take precedence over those in `spec`.
+    #[n(80)]
+    #[cbor(default)]
+    pub newer_uploads: Vec<NewerUpload>,
     /// The numbers of the volumes that already have content. The task must not start if the node
     /// lacks one of them.
     #[n(30)]

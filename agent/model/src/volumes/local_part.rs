@@ -4,7 +4,8 @@ use crate::base::digest::Digest;
 use alloc::string::String;
 use minicbor::{Decode, Encode};
 
-/// The folder at the top of a volume that keeps the files which an upload has replaced.
+/// The folder that keeps the files which an upload has replaced. It is in the volume's metadata
+/// folder, and `disco cp` shows it at the top of the volume.
 pub const REPLACED: &str = ".disco-replaced";
 
 /// Where a file or folder beside cluster.js lies in its volume. Before a task starts, the node
@@ -31,6 +32,20 @@ pub struct LocationInVolume {
     /// 13). The mark is removed once the node has applied all changes.
     #[n(5)]
     pub is_from_restart: Option<bool>,
+}
+
+/// An upload that overlaps with that of a task's mount, like `./data/media` with `./data`, and was
+/// deployed later. Once the volume has it, the mount's own upload must not replace its files.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct NewerUpload {
+    /// The path of the task's mount in the container.
+    #[n(0)]
+    pub mount: String,
+    /// Where the newer upload lies in the volume; see [`LocationInVolume::subpath`].
+    #[n(1)]
+    pub subpath: String,
+    #[n(2)]
+    pub layer: Digest,
 }
 
 /// Why a node has not applied changes that `disco restart` has sent. `disco up` applies them.

@@ -77,9 +77,13 @@ impl Replica {
             Query::VersionFiles(project, number) => QueryResult::VersionFiles(
                 open_version(project, *number, &self.state, &self.config).map(Box::new),
             ),
-            Query::ServiceSpec(name) => QueryResult::ServiceSpec(
-                self.state.services.get(name).map(|service| Box::new(service.spec().clone())),
-            ),
+            // The spec names the uploads that its volumes have, whichever service has brought them.
+            Query::ServiceSpec(name) => {
+                QueryResult::ServiceSpec(self.state.services.get(name).map(|service| {
+                    let wanted = self.state.with_wanted_uploads(name, service.spec(), None);
+                    Box::new(wanted.unwrap_or_else(|| service.spec().clone()))
+                }))
+            }
             // Predicts what would happen if `node` failed. Only the leader has the data for that.
             Query::Losses(node) => QueryResult::Losses(
                 self.with_plan_input(|input| plan::forecasts(input, *node)).unwrap_or_default(),

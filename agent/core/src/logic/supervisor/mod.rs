@@ -22,7 +22,7 @@ use disco_model::{
         secret::{self, NodeSecrets, TaskSecrets},
     },
     services::{
-        container::ContainerSpec,
+        container::{ContainerSpec, Image},
         health::Baseline,
         sleep::{SleepStatus, WakeDemand},
         task::{NextImage, TaskCall, TaskEvent, TaskHold, TaskNumber, TaskOrder, TaskReport},
@@ -89,6 +89,12 @@ impl TaskSupervisor {
                 // An order to stop changes only the timing of the stop. The task keeps the rest of
                 // the order with which it ran, such as its stop signal.
                 if order.should_run {
+                    // A deploy of another service can change the uploads of a folder that both share.
+                    if let TaskPhase::Waiting { has_image, .. } | TaskPhase::Asleep { has_image } =
+                        &mut entry.phase
+                    {
+                        *has_image &= uploads_of(&entry.order).eq(uploads_of(order));
+                    }
                     entry.order = Arc::clone(order);
                 } else if entry.order != *order {
                     let kept = Arc::make_mut(&mut entry.order);
@@ -694,6 +700,10 @@ impl TaskSupervisor {
 /// never started, a new daemon does not find the task on disk, and must not start it now.
 fn is_finished_cron_run(order: &TaskOrder) -> bool {
     order.should_run && order.retries_until_ms == Some(0)
+}
+
+fn uploads_of(order: &TaskOrder) -> impl Iterator<Item = Image> {
+    order.spec.container.iter().flat_map(|container| container.file_images())
 }
 
 /// Returns the runtime call that fetches the images for the task `number` of `service`, with the

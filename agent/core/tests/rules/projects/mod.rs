@@ -18,3 +18,4 @@ mod sequences;
 pub mod task_keys;
 mod variables;
 pub mod versions;
+mod wanted_uploads;

@@ -47,6 +47,9 @@ impl State {
         if turns_on(levels::MISSING_DATA) {
             self.update_folder_uses();
         }
+        if turns_on(levels::WANTED_UPLOADS) {
+            self.record_older_uploads();
+        }
         if turns_on(levels::AUTO_RESTART) {
             self.mark_older_services_long_running();
         }

@@ -282,6 +282,7 @@ impl State {
     /// mounts. Such a volume does not need the files again. The files are not in the backup, so
     /// tasks that still referred to them would wait for ever.
     fn drop_initial_volume_files(&mut self) {
+        self.volumes.iter_mut().for_each(|volumes| volumes.uploads = None);
         let changed = change_local_files(&mut self.services, |_, files| {
             if let Some(name) = &files.volume
                 && let Some(volumes) = &self.volumes

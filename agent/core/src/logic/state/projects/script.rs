@@ -9,7 +9,8 @@ use crate::logic::{
     levels,
     state::{
         State, apply::CommandOutcome, cluster::restore::UNKNOWN_DIGEST, events::bounded,
-        stop_by_other_login,
+        services::failed_updates::ServiceBeforeApply, stop_by_other_login,
+        volumes::local_volumes::wanted::DeclaredUploads,
     },
 };
 use disco_model::{
@@ -259,6 +260,8 @@ impl State {
         let old_volume_sizes = self.volume_sizes();
         let services_with_merges = self.prepare_declared_volumes(project, &declaration);
         self.remove_services(&removed);
+        let mut names = Vec::from_iter(declaration.services.keys().cloned());
+        names.retain(|name| !protected.contains(name));
         self.set_services_and_secrets(
             project,
             modules,
@@ -267,6 +270,8 @@ impl State {
             &skipped,
             cause,
         );
+
+        self.record_uploads(project, modules, names, &services_before, cause);
 
         let is_whole =
             cause.is_new_version && !cause.is_rollback && modules.scope().only.is_empty();
@@ -293,6 +298,31 @@ impl State {
         if cause.is_new_version {
             self.record_update_origins(project, &services_before, &skipped);
         }
+    }
+
+    /// Records which uploads the volumes must have, after `version` has set the services `names`.
+    fn record_uploads(
+        &mut self,
+        project: &ProjectName,
+        version: &ModuleSet,
+        names: Vec<String>,
+        before: &BTreeMap<String, ServiceBeforeApply>,
+        cause: &DeclarationCause,
+    ) {
+        let mut services = Vec::from_iter(names.into_iter().map(|name| {
+            let version = self.services.get(&name).map(|service| service.version);
+            let is_updated = before.get(&name).map(|before| before.version) != version;
+            (name, is_updated)
+        }));
+        // A script that merely runs again deploys only what it changes.
+        services.retain(|(_, is_updated)| cause.is_new_version || *is_updated);
+        let selected = version.scope().only;
+        services.sort_by_key(|(name, _)| selected.contains(&*project.short_name(name)));
+
+        let covers =
+            |name: &str| cause.rollback_scope.as_ref().is_none_or(|it| it.contains_key(name));
+        let rollback_covers = cause.is_rollback.then_some(&covers as &dyn Fn(&str) -> bool);
+        self.record_declared_uploads(project, &DeclaredUploads { services, rollback_covers });
     }
 
     /// Before a new version takes effect, records what a later rollback will need: the images that

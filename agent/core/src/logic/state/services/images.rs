@@ -177,6 +177,7 @@ impl State {
         // Add the uploaded files of each stored project version, which a rollback needs.
         let project_file_images = self.files_of_modules();
         project_file_images.for_each(&mut add);
+        self.images_of_wanted_uploads().for_each(&mut add);
         // Add the newest push of each name.
         for (name, image) in self.pushed_images() {
             add(Image { name: name.into(), digest: Some(image.digest) });
@@ -245,6 +246,7 @@ impl State {
             .images_of_versions()
             .map(|(name, _)| full_name(name))
             .chain(self.files_of_modules().map(|image| image.name))
+            .chain(self.images_of_wanted_uploads().map(|image| image.name))
             .chain(self.upload_names_of_volumes());
         let builders =
             self.script.builds.iter().map(|options| options.image.clone()).chain([BUILDER.into()]);
@@ -315,10 +317,20 @@ impl State {
         let containers = of_tasks
             .chain(upcoming)
             .filter_map(|(service, spec)| Some((service, spec.container.as_deref()?)));
-        containers.flat_map(|(service, container)| {
+        let of_specs = containers.flat_map(|(service, container)| {
             let images = container.file_images().chain([container.image.clone()]);
             images.map(move |image| (service, image))
-        })
+        });
+        // A task's order may name the upload of another service that shares its folder.
+        let wanted = self.tasks.on(device).flat_map(move |task| {
+            let spec = self.spec_of(task);
+            let spec =
+                spec.and_then(|it| self.with_wanted_uploads(&task.service, it, Some(device)));
+            let containers = spec.iter().flat_map(|spec| &spec.container);
+            let images = Vec::from_iter(containers.flat_map(|container| container.file_images()));
+            images.into_iter().map(move |image| (task.service.as_str(), image))
+        });
+        of_specs.chain(wanted)
     }
 
     /// Whether `node` has the image `digest` because it runs a task with that image, or is the

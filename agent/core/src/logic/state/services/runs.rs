@@ -92,6 +92,7 @@ impl State {
 
         let outcome = self.add_one_off_service(run.clone(), &service, run_spec);
         if outcome == CommandOutcome::Done {
+            self.record_uploads_of_run(&run);
             for (name, sealed) in secrets {
                 let set_by = Some(SecretOrigin::Run(run.clone()));
                 let record = SecretRecord {

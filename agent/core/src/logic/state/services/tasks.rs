@@ -79,6 +79,8 @@ impl State {
         task: &TaskRecord,
         declared: CowArc<ServiceSpec>,
     ) -> CowArc<ServiceSpec> {
+        let wanted = self.with_wanted_uploads(&task.service, &declared, Some(task.node));
+        let declared = wanted.map_or(declared, CowArc::from);
         let mut spec = match self.spec_on(&declared, task.node) {
             Cow::Borrowed(_) => declared.clone(),
             Cow::Owned(spec) => spec.into(),
@@ -172,6 +174,7 @@ impl State {
             inherits_files_from: self.predecessor_chain(task),
             hostname_suffix: task.hostname_suffix,
             merges: self.filled_merges_of(task),
+            newer_uploads: self.newer_uploads(task),
             filled_volumes: self.filled_volumes(&spec),
             had_data: self.volumes_with_data(&spec),
             folders: self.folder_orders(&spec),

@@ -159,6 +159,7 @@ impl State {
                 needed.extend(self.stored_images_of_version(project, set));
             }
         }
+        needed.extend(self.images_of_wanted_uploads().filter_map(|image| image.digest));
         needed.extend(self.pushed_images().map(|(_, image)| image.digest));
         needed
     }

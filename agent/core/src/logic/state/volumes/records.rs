@@ -10,6 +10,7 @@
 
 use super::{
     content::FolderUses, copies::table::VolumeTable, first_starts::imports::import_of_copy,
+    local_volumes::wanted::WantedUploads,
 };
 use crate::logic::{
     levels,
@@ -74,6 +75,9 @@ pub struct Volumes {
     /// The volumes whose files have yet to be copied into another volume.
     #[n(20)]
     pub merges: Option<Vec<VolumeMerge>>,
+    /// The uploads that the volumes of project folders must have (feature level 15).
+    #[n(30)]
+    pub uploads: Option<WantedUploads>,
     /// By the numbers of the volumes for which they stand by (feature level 8).
     #[n(21)]
     pub standbys: Option<BTreeMap<u64, StandbyVolume>>,

@@ -247,8 +247,14 @@ impl ServiceComparison<'_> {
         let existing = &self.state.services[name];
         let spec = &self.declaration.services[name];
         let comparable = self.comparable_spec(name, existing.spec(), spec);
-        let (option_names, descriptions): (Vec<_>, Vec<_>) =
+        let (mut option_names, mut descriptions): (Vec<_>, Vec<_>) =
             differences(existing, &comparable, self.start(existing)).into_iter().unzip();
+        // The service may have these files already, while its volume has got others since.
+        let replaced = self.state.replaced_uploads(spec);
+        if !replaced.is_empty() && !self.is_rollback && !option_names.contains(&"volumes".into()) {
+            option_names.push("volumes".into());
+            descriptions.push(format!("{} has changed", replaced.join(", ")));
+        }
         if option_names.is_empty() {
             return None;
         }

@@ -251,7 +251,12 @@ impl State {
         &mut self,
         name: &str,
     ) -> CommandOutcome {
-        self.service_rollback(name, InitializingDependents::Restart)
+        let previous = self.services.get(name).map(|service| service.spec().clone());
+        let outcome = self.service_rollback(name, InitializingDependents::Restart);
+        if let (CommandOutcome::Done, Some(previous)) = (&outcome, previous) {
+            self.deploy_rolled_back_uploads(name, &previous);
+        }
+        outcome
     }
 
     /// Rolls the service `name` back, by adding a version with the last different spec that was
@@ -287,6 +292,7 @@ impl State {
 
         self.rename_volumes_in_earlier_specs(name);
         let version = self.add_version(name, spec, VersionCause::Change, first_starts);
+        self.revert_uploads_of_service(name);
         // Events are part of the state, so older wordings stay until an upgrade is finished.
         let old_wording = format!("version {version}: as version {target} was");
         let because = stop_reason

@@ -571,7 +571,7 @@ fn update_failure_records(
 
 /// The parts of a service's record that a new version overwrites.
 pub(in crate::logic::state) struct ServiceBeforeApply {
-    version: u64,
+    pub version: u64,
     origin_of_unfinished_update: Option<UpdateOrigin>,
     failed_migration: Option<TaskNumber>,
     held_files: Option<Vec<WithheldFiles>>,

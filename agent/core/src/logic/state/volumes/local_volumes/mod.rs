@@ -3,6 +3,8 @@
 //! `disco apply` uploads such a path as an archive. If a service may write to the path, the node
 //! unpacks the archive into a volume. A `Declaration` lists the services that a deploy asks for.
 
+pub(in crate::logic::state) mod wanted;
+
 use crate::logic::{levels, state::State};
 use disco_model::{
     base::{ids::NodeId, per_node, shell},
@@ -337,6 +339,12 @@ impl State {
         // Each node has its own copy of a file without a volume, so only some replicas may lack an
         // edit.
         let mut held_files = report.held_files.clone();
+        if self.allows(levels::WANTED_UPLOADS) {
+            held_files.take_if(|held| {
+                held.retain(|held| !self.is_upload_of_others(name, &held.path));
+                held.is_empty()
+            });
+        }
         if held_files.is_none() && self.allows(levels::SHARED_FILES) {
             let replicas = self.tasks_of(name).filter(|it| it.should_run && it.version == version);
             held_files = replicas
@@ -470,25 +478,30 @@ impl State {
             files.packed = deployed.and_then(|deployed| deployed.packed);
             return;
         }
-        // If the mount is not deployed yet, no earlier archive is known, and none can be reused.
-        let Some(deployed) = deployed else {
-            set_first_archive(files, None);
-            return;
-        };
+
+        // Other services may have been deployed with this folder since, and have changed the volume.
+        let is_mounted = |_: &&LocalFiles| files.volume.iter().any(|it| self.is_mounted(it));
+        let wanted = self.wanted_files(files, None).filter(is_mounted);
 
         // The fingerprint ignores modification times, which change the archive at each checkout.
-        let has_same_content =
-            files.fingerprint.is_some() && files.fingerprint == deployed.fingerprint;
+        let has_same_content = |other: &&LocalFiles| {
+            files.fingerprint.is_some() && files.fingerprint == other.fingerprint
+        };
+        let mut reused = deployed.filter(has_same_content).or(wanted.filter(has_same_content));
         // A folder that is missing on the user's computer is no change either: its files stay in
         // the volume. But a node may have refused the last archive, because it would overwrite the
         // service's files. Deploying without the folder is then the way to drop that archive.
         let is_only_in_volume = has_volume && files.packed.is_none();
-        if has_same_content || (is_only_in_volume && !self.can_cancel_upload(project, files)) {
-            reuse_archive(files, deployed);
+        if is_only_in_volume && !self.can_cancel_upload(project, files) {
+            let is_wanted = |own: &&LocalFiles| wanted.is_none_or(|it| it.has_same_upload(own));
+            reused = deployed.filter(is_wanted).or(wanted);
+        }
+        if let Some(reused) = reused {
+            reuse_archive(files, reused);
         }
         // If an earlier release has filled the volume, remember from which archive. The node
         // compares the volume with it, to find the files that the service has changed.
-        set_first_archive(files, Some(deployed));
+        set_first_archive(files, deployed);
     }
 
     /// Whether applying without the folder of the mount `files` cancels its last upload. That is so
