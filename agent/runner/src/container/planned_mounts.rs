@@ -15,7 +15,7 @@ use disco_model::{
         service::service_of_one_off,
         task::TaskOrder,
     },
-    volumes::{image_volumes::uncovered, nfs::NfsShare},
+    volumes::{image_volumes::uncovered, local_part::NewerUpload, nfs::NfsShare},
 };
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
@@ -88,6 +88,9 @@ pub(super) enum VolumeContent {
         /// The service whose container this is.
         #[n(3)]
         service: String,
+        #[n(4)]
+        #[cbor(default)]
+        newer_uploads: Vec<NewerUpload>,
     },
     /// The mount is a writable file without a volume (`volumes::shared_files`).
     #[n(5)]
@@ -264,7 +267,9 @@ fn plan_upload(
     let source = task_volume(order, full_name)?;
     // The path as the user has written it in cluster.js, such as `./config`.
     let written = files.declared_path().to_owned();
-    Ok((source, VolumeContent::UploadedFiles { part, written, layer, service }))
+    let newer = order.newer_uploads.iter().filter(|newer| newer.mount == mount.path);
+    let newer_uploads = newer.cloned().collect();
+    Ok((source, VolumeContent::UploadedFiles { part, written, layer, service, newer_uploads }))
 }
 
 /// Plans one declared mount of a task: where its files come from, and what its volume is filled

@@ -6,13 +6,13 @@
 //! which pauses the volume's services on request so that the backup is consistent.
 
 use super::{
-    files::{RemoteRepository, SNAPSHOT_DATA_FOLDER},
+    files::{REPLACED_FILES_TAG, RemoteRepository, SNAPSHOT_DATA_FOLDER, SNAPSHOT_REPLACED_FOLDER},
     fill::{restore_bind_mount, restore_volume},
     message::{BackupProcessRequest, FromChild},
     node_folder::{BindMountSource, SINGLE_FILE_TAG},
 };
 use crate::{
-    container::volumes::folders,
+    container::volumes::{folders, replaced},
     copies::process::{PAUSE, RESUME, YES, enter_group},
     error::{RunnerError, cannot},
     storage::{
@@ -190,6 +190,8 @@ struct BackupSource {
     single_file: Option<OsString>,
     /// Patterns that exclude Disco's private folders below `folder`.
     excluded_paths: Vec<String>,
+    /// The folder with the files that uploads have replaced in the volume, if there are any.
+    replaced: Option<PathBuf>,
 }
 
 impl BackupSource {
@@ -227,7 +229,12 @@ impl BackupSource {
             )
             .into());
         }
-        Ok(BackupSource { folder, single_file, excluded_paths })
+        Ok(BackupSource {
+            folder,
+            single_file,
+            excluded_paths,
+            replaced: replaced::folder_of(path),
+        })
     }
 
     /// Counts the files and bytes to back up.
@@ -273,7 +280,8 @@ fn back_up(
 
     // Create the repository if it is new, and write the snapshot.
     let options = backup_options(order, source, temporary_folder, free_bytes);
-    let folders = [(SNAPSHOT_DATA_FOLDER, source.folder.as_path())];
+    let mut folders = vec![(SNAPSHOT_DATA_FOLDER, source.folder.as_path())];
+    folders.extend(source.replaced.as_deref().map(|path| (SNAPSHOT_REPLACED_FOLDER, path)));
     disco_copies::create(repository, secret).map_err(|error| repository.record_error(&error))?;
     let backup = disco_copies::copy(repository, secret, &folders, &options, &mut set_paused)
         .map_err(|error| repository.record_error(&error))?;
@@ -350,6 +358,9 @@ fn backup_options(
     // This tag tells a restore to recreate a single file instead of a folder.
     if source.single_file.is_some() {
         tags.push(SINGLE_FILE_TAG.into());
+    }
+    if source.replaced.is_some() {
+        tags.push(REPLACED_FILES_TAG.into());
     }
     // Only snapshots with this tag may later be deleted to thin out old backups.
     if order.is_thinnable {

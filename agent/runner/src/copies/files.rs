@@ -22,6 +22,10 @@ use std::{
 
 /// The name of the volume's folder in a snapshot.
 pub const SNAPSHOT_DATA_FOLDER: &str = "data";
+/// The name of a snapshot's folder with the files that uploads have replaced in the volume.
+pub(super) const SNAPSHOT_REPLACED_FOLDER: &str = "replaced";
+/// The tag of a snapshot that has this folder. Reading a tag is cheaper than looking for the folder.
+pub(super) const REPLACED_FILES_TAG: &str = "disco:replaced-files";
 
 /// The files of the repository, on another node or in a bucket.
 pub struct RemoteRepository {

@@ -4,13 +4,15 @@
 //! is kept after most failures, so that the next attempt continues where this one stopped.
 
 use super::{
-    files::{RemoteRepository, SNAPSHOT_DATA_FOLDER},
+    files::{REPLACED_FILES_TAG, RemoteRepository, SNAPSHOT_DATA_FOLDER, SNAPSHOT_REPLACED_FOLDER},
     message::BackupProcessRequest,
     node_folder::{BindMountSource, SINGLE_FILE_TAG},
 };
 use crate::{
     error::{RunnerError, cannot},
-    storage::{SKIPPED_FILES_LIST, auxiliary_path, loop_volume, owners, prepare_unfinished},
+    storage::{
+        SKIPPED_FILES_LIST, auxiliary_path, loop_volume, owners, paths::NOTES, prepare_unfinished,
+    },
 };
 use disco_copies::{
     Error, RepositorySecret, RepositoryStorage, SnapshotOwner, UnfinishedRestore, is_name,
@@ -21,6 +23,7 @@ use disco_model::{
         copies::{BackupOutcome, LATEST},
         copy_progress::BackupStage,
         local_files::PLACEHOLDERS,
+        local_part::REPLACED,
     },
 };
 use disco_os::{
@@ -94,6 +97,13 @@ pub(super) fn restore_volume(
         if order.is_standby {
             return Ok(BackupOutcome::Ready);
         }
+        // A move must lose nothing. After a loss, the service's data matters more than these files.
+        match restore_replaced_files(snapshot, path, repository, secret) {
+            Err(error) if !order.is_move => {
+                log::warn!("cannot restore the replaced files of {}: {error}", order.name)
+            }
+            result => result?,
+        }
         fs::rename(staging.volume_path(), data_path).map_err(write_error)?;
     }
     sync_folder_of(data_path).and_then(|()| staging.delete()).map_err(write_error)?;
@@ -101,6 +111,29 @@ pub(super) fn restore_volume(
     let Some(skipped_list) = &skipped_list else { return Ok(BackupOutcome::Restored) };
     outcome_from_skipped_list(skipped_list)
         .map_err(|source| RunnerError::Failed { what: skipped_list.display().to_string(), source })
+}
+
+/// Restores the files that uploads have replaced in the volume of `snapshot`, if it has any, into the
+/// metadata folder of the new volume at `path`.
+fn restore_replaced_files(
+    snapshot: &str,
+    path: &Path,
+    repository: &mut RemoteRepository,
+    secret: &RepositorySecret,
+) -> Result<(), RunnerError> {
+    let id = full_snapshot_id(repository, snapshot)?;
+    let tags = disco_copies::snapshot_tags(repository, secret, &id)
+        .map_err(|error| repository.record_error(&error))?;
+    if !tags.iter().any(|tag| tag == REPLACED_FILES_TAG) {
+        return Ok(());
+    }
+
+    // No task has used the volume, so only an earlier attempt can have left something there.
+    let notes = auxiliary_path(path, NOTES);
+    folder::delete(&notes).and_then(|()| fs::create_dir(&notes)).map_err(write_error)?;
+    disco_copies::restore(repository, secret, &id, SNAPSHOT_REPLACED_FOLDER, &notes.join(REPLACED))
+        .map_err(|error| repository.record_error(&error))?;
+    sync_folder_of(&notes).map_err(write_error)
 }
 
 /// A volume with a size limit gets a file system of its own, usually on a loop device. Returns the

@@ -3,7 +3,10 @@
 
 use super::Supervisor;
 use crate::{
-    container::{self, volumes::shared_files},
+    container::{
+        self,
+        volumes::{replaced, shared_files},
+    },
     health::check::Checks,
     record::{COPYING_FILES_MARKER, TaskFile, TaskRecords},
     shutdown,
@@ -51,6 +54,8 @@ impl Supervisor {
         if helpers::unblock(move || presence::open(&tasks)).await {
             shutdown::refresh_folders(self.context.tasks.runner_folder().to_owned()).await;
         }
+        let runner = self.context.tasks.runner_folder().to_owned();
+        helpers::unblock(move || replaced::move_out_of_volumes(&runner)).await;
         for task in self.read_task_records().await {
             let (tasks, record) = (self.context.tasks.clone(), task.clone());
             helpers::unblock(move || shared_files::share_private_copies(&tasks, &record)).await;

@@ -4,11 +4,14 @@
 use crate::container::files_order::{CopyRequest, EXIT_CONTAINER_ENDED, FilesRoot};
 use crate::{
     archives::{transfer, unpack},
-    container::{rootfs::root, users::ProcessUser},
+    container::{rootfs::root, users::ProcessUser, volumes::uploads::replaced},
     error::{RunnerError, cannot},
     storage::{loop_volume, open_lock_file, owners},
 };
-use disco_model::volumes::files::FilesAction;
+use disco_model::volumes::{
+    files::{FilesAction, FilesWork},
+    local_part::REPLACED,
+};
 use disco_os::{
     archive::{
         pack,
@@ -72,7 +75,7 @@ fn carry_out(request: &CopyRequest, daemon: &UnixStream) -> io::Result<u64> {
 /// the files that the daemon sends. Returns how many entries were skipped.
 fn copy(order: &CopyRequest, daemon: &UnixStream) -> io::Result<u64> {
     let CopyRequest { root, work, process, .. } = order;
-    enter(root, work.action.writes()).map_err(|reason| io::Error::other(String::from(reason)))?;
+    enter(root, work).map_err(|reason| io::Error::other(String::from(reason)))?;
     // A relative path starts at the task's working directory.
     if let Some((_user, cwd)) = process.as_ref()
         && !work.path.starts_with('/')
@@ -114,12 +117,21 @@ fn owners_for_written_files(order: &CopyRequest) -> Owners {
 }
 
 /// Makes a volume or a container's file system the root of this process, and drops all privileges
-/// except those over files. `writes` says whether files will be changed. For a task that is not a
-/// container, nothing is needed, because this process already runs as the task's user.
-fn enter(root: &FilesRoot, writes: bool) -> Result<(), RunnerError> {
+/// except those over files. For a task that is not a container, nothing is needed, because this
+/// process already runs as the task's user.
+fn enter(root: &FilesRoot, work: &FilesWork) -> Result<(), RunnerError> {
+    let writes = work.action.writes();
     match root {
         FilesRoot::Node => return Ok(()),
         FilesRoot::Volume(path) => {
+            // The replaced files lie beside the volume, but are read as if they were at its top.
+            if !writes
+                && Path::new(work.path.trim_start_matches('/')).starts_with(REPLACED)
+                && let Some(folder) = replaced::folder_of(Path::new(path))
+                && let Some(notes) = folder.parent()
+            {
+                return unpack::confine(notes).map_err(cannot("enter the volume"));
+            }
             let data = loop_volume::mount_if_needed(Path::new(path), None)?;
             if !data.exists() {
                 return Err("the volume has no data: no task has used it, or it is gone".into());

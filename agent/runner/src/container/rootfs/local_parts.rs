@@ -9,13 +9,15 @@ use crate::container::{
     volumes::{
         copy,
         copy::AttachedMount,
-        uploads::{FileListing, RestartPlan, UploadDelivery, join, make_folders, open_inside},
+        uploads::{
+            FileListing, RestartPlan, UploadDelivery, join, make_folders, open_inside, replaced,
+        },
     },
 };
 use disco_model::{
     base::codec,
     services::{container::LocationInVolume, task::WithheldFiles},
-    volumes::local_part::{REPLACED, RestartLimit},
+    volumes::local_part::{NewerUpload, RestartLimit},
 };
 use disco_os::folder::durable;
 use rustix::{
@@ -45,6 +47,8 @@ pub(crate) struct OpenPart<'a> {
     pub service: &'a str,
     /// The name of the layer with the user's files, and these files.
     pub layer: Option<(&'a str, OwnedFd)>,
+    /// The overlapping parts that were deployed after this one.
+    pub newer_uploads: &'a [NewerUpload],
     /// The files that were delivered last, if there may be no note about them.
     pub previous_upload: Option<OwnedFd>,
     /// The copy of the file that the task's predecessor had.
@@ -65,18 +69,20 @@ pub(in crate::container) struct PartMountPoint<'a> {
 
 impl PartMountPoint<'_> {
     /// Returns the paths that the node itself may have created in the uploaded folder, so that they
-    /// are not mistaken for files of the service. These are nested mount points, `lost+found` and
-    /// the folder for replaced files. `below` is the folder's path in its volume; the results are
-    /// relative to it.
+    /// are not mistaken for files of the service. These are nested mount points and `lost+found`.
+    /// `below` is the folder's path in its volume; the results are relative to it.
     fn paths_of_node(&self, below: &Path) -> Vec<PathBuf> {
         let nested = self
             .mount_points
             .iter()
             .filter_map(|it| Path::new(it).strip_prefix(self.container_path).ok());
-        let at_top = [REPLACED, "lost+found"]
-            .into_iter()
-            .filter_map(|it| Path::new(it).strip_prefix(below).ok());
+        let at_top = Path::new("lost+found").strip_prefix(below).ok();
         nested.chain(at_top).map(Path::to_owned).collect()
+    }
+
+    /// Returns the path of the note that names the layer which was delivered last to `subpath`.
+    fn layer_note(&self, subpath: &str) -> PathBuf {
+        self.metadata_folder.join(format!("{:016x}", codec::fingerprint(subpath.as_bytes())))
     }
 }
 
@@ -90,6 +96,11 @@ impl OpenPart<'_> {
         self,
         mount_point: &PartMountPoint,
     ) -> io::Result<(OwnedFd, Option<WithheldFiles>)> {
+        // The service must start even if the node's disk has no room for these files.
+        if let Err(error) = replaced::move_out_of(mount_point.volume, mount_point.metadata_folder) {
+            eprintln!("disco: cannot move the replaced files out of {}: {error}", self.part.root);
+        }
+
         let path_in_volume = Path::new(&self.part.subpath);
         let destination = join(mount_point.volume, path_in_volume);
         let folder = if self.part.is_file {
@@ -105,8 +116,7 @@ impl OpenPart<'_> {
 
         // Copy the user's changes into the volume. The file `layer_note` names the upload that was
         // copied last.
-        let path_hash = codec::fingerprint(self.part.subpath.as_bytes());
-        let layer_note = mount_point.metadata_folder.join(format!("{path_hash:016x}"));
+        let layer_note = mount_point.layer_note(&self.part.subpath);
         let mut conflicts = None;
         let mut upload_owner = 0;
         if let Some((layer, files)) = &self.layer {
@@ -244,6 +254,10 @@ impl OpenPart<'_> {
         if !is_missing && last_layer.as_deref() == Some(layer) && !notes.in_progress.exists() {
             return Ok(None);
         }
+        let newer_parts = self.delivered_newer_parts(mount_point);
+        if !is_missing && newer_parts.iter().any(|outer| below.starts_with(outer)) {
+            return Ok(None);
+        }
         if last_layer.is_none() {
             write_note(&notes.restored, b"")?;
         }
@@ -259,6 +273,15 @@ impl OpenPart<'_> {
             recover_last_listing(&mut last, layer, from, to, &new, previous_upload)?;
         }
         notes.add_interrupted_delivery(&mut last, from, to)?;
+
+        // Leave out the parts inside this one that have newer files, by listing them as unchanged.
+        for newer in newer_parts {
+            let Ok(inside) = newer.strip_prefix(below) else { continue };
+            for listing in [&mut last, &mut new] {
+                listing.remove(inside);
+                listing.add(inside, volume_listing.subtree(newer));
+            }
+        }
 
         // Save that result, and mark the delivery as incomplete.
         let mut write_listing = |listing: &FileListing| {
@@ -307,6 +330,15 @@ impl OpenPart<'_> {
         Ok(Some(self.conflict_report(&undeleted, Some(RestartLimit::LeavesFiles))))
     }
 
+    /// Returns the paths in the volume of those `newer_uploads` that the volume has already.
+    fn delivered_newer_parts(&self, mount_point: &PartMountPoint) -> Vec<&Path> {
+        let is_delivered = |newer: &&NewerUpload| {
+            let layer = fs::read_to_string(mount_point.layer_note(&newer.subpath));
+            layer.is_ok_and(|layer| layer == newer.layer.hex())
+        };
+        self.newer_uploads.iter().filter(is_delivered).map(|it| Path::new(&it.subpath)).collect()
+    }
+
     /// Returns the path of the note that marks the user's consent to overwrite files with `layer`
     /// as used. Returns `None` if the user has not consented.
     fn consent_note(&self, layer: &str, mount_point: &PartMountPoint) -> Option<PathBuf> {
@@ -336,7 +368,7 @@ impl OpenPart<'_> {
         // the volume's version of both files to `adjusted`, a copy of the previous upload's list.
         let mut adjusted = delivery.last.clone();
         let replaced = delivery.replace_whole_databases(conflicts, &mut adjusted)?;
-        delivery.set_aside(&replaced, mount_point.volume, mount_point.metadata_folder, below)?;
+        delivery.set_aside(&replaced, mount_point.metadata_folder, below)?;
         if !replaced.is_empty() {
             write_listing(&adjusted)?;
         }
@@ -495,9 +527,11 @@ impl OpenMerge {
         make_folders(volume, below)?;
         if is_new { copy::folder(&from, &to) } else { copy::entries(&from, &to) }?;
         durable::sync_tree(&to)?;
+        let own_notes = AttachedMount::new(&self.metadata_folder)?;
+        replaced::copy_from(&own_notes, notes, |_| Ok(()))?;
+        replaced::move_out_of(&to, notes)?;
         let mut volume_listing = read_listing(&notes.join(LISTING));
-        volume_listing
-            .add(below, read_listing(&AttachedMount::new(&self.metadata_folder)?.join(LISTING)));
+        volume_listing.add(below, read_listing(&own_notes.join(LISTING)));
         write_note(&notes.join(LISTING), &codec::encode(&volume_listing))?;
         write_note(&done_note, b"")?;
         File::open(notes)?.sync_all()

@@ -7,3 +7,5 @@ pub(super) mod refill;
 pub(crate) mod shared_files;
 pub(super) mod shared_tmpfs;
 pub(super) mod uploads;
+
+pub(crate) use uploads::replaced;

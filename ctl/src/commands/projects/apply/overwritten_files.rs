@@ -112,7 +112,7 @@ pub async fn settle(
     }
 
     session.out.say(format!(
-        "the service's versions stay in {REPLACED}/, at the top of their volume; \
+        "the service's versions are kept, and `disco cp VOLUME@volume:/{REPLACED} .` fetches them; \
          for a file without a volume, the service's log names the place"
     ));
 

@@ -81,7 +81,8 @@ pub(super) fn open_part<'a>(
 ) -> Result<Option<OpenPart<'a>>, RunnerError> {
     // `part` says where the files are in the volume, and `written` is their path as the user has
     // declared it, such as `./config`.
-    let VolumeContent::UploadedFiles { part, written, layer: new_layer, service } = &mount.content
+    let VolumeContent::UploadedFiles { part, written, layer: new_layer, service, newer_uploads } =
+        &mount.content
     else {
         return Ok(None);
     };
@@ -110,6 +111,7 @@ pub(super) fn open_part<'a>(
         declared_path: written,
         service,
         layer: new_upload,
+        newer_uploads,
         previous_upload,
         private_copy,
     }))

@@ -5,6 +5,7 @@
 //! volume. A file that the user has not changed is left alone. If the service's own changes would
 //! be lost, nothing is copied until the user agrees, because a partial update can ruin a database.
 
+pub(crate) mod replaced;
 mod restart;
 mod set_aside;
 mod sqlite;
@@ -793,7 +794,9 @@ mod tests {
             let mut adjusted = before.clone();
             let replaced =
                 delivery.replace_whole_databases(&delivery.conflicts().unwrap(), &mut adjusted);
-            delivery.save_entries(&replaced.unwrap(), &kept).unwrap();
+            let replaced = replaced.unwrap();
+            delivery.copy_entries(&replaced, &kept).unwrap();
+            delivery.remove_folders(&replaced).unwrap();
             let delivery = UploadDelivery { last: &adjusted, ..delivery };
             for _ in 0..2 {
                 delivery.apply().unwrap();

@@ -5,7 +5,7 @@
 //! restart deletes nothing, and adds files only to a folder that no service has changed.
 
 use super::{Content, FileListing, UNFINISHED, UploadDelivery, join, listing_key, path_of, sqlite};
-use disco_model::volumes::local_part::{REPLACED, RestartLimit};
+use disco_model::volumes::local_part::RestartLimit;
 use minicbor::bytes::ByteVec;
 use std::{
     collections::BTreeSet,
@@ -107,9 +107,7 @@ impl UploadDelivery<'_> {
                 if !is_for_mount_point && !is_delivered && !is_unfinished {
                     return Ok(true);
                 }
-                // Skip the folder `REPLACED`, in which Disco keeps the files that uploads have
-                // overwritten.
-                if is_folder && name != Path::new(REPLACED) {
+                if is_folder {
                     folders.push(name);
                 }
             }
@@ -153,13 +151,6 @@ mod tests {
             // What the node has created is no change of the service.
             ("a=1", "a=1 m/point=", "a=1 b=1", "left:", "a=1 b=1 m/point="),
             ("a=1", "a=1 m/point= m/own=", "a=1 b=1", "AddsFiles: b", "a=1 m/point= m/own="),
-            (
-                "a=1",
-                "a=1 .disco-replaced/1/a=0",
-                "a=1 b=1",
-                "left:",
-                "a=1 b=1 .disco-replaced/1/a=0",
-            ),
         ] {
             let case = format!("{last} | {volume} | {new}");
             let top = tempfile::tempdir().unwrap();
@@ -171,7 +162,7 @@ mod tests {
             folder(&to, volume);
 
             let delivery = UploadDelivery { from: &from, to: &to, last: &last, new: &new };
-            let paths_of_node = ["m/point", REPLACED].map(PathBuf::from);
+            let paths_of_node = [PathBuf::from("m/point")];
             let (word, files) = match delivery.plan_restart(&paths_of_node).unwrap() {
                 RestartPlan::Hold(limit, files) => (format!("{limit:?}"), files),
                 RestartPlan::Deliver { target, left_files } => {

@@ -1,21 +1,18 @@
 //! Backs up the files in a volume that are replaced or deleted when the user's uploaded files are
-//! copied into it (a "delivery"). Each delivery uses a new numbered folder in one of two places:
-//! - [`REPLACED`], at the top of the volume, for files that the user has agreed to overwrite. They
-//!   stay until the user deletes them.
-//! - [`DELETED`], out of the service's reach, for files that are merely missing from a new upload.
-//!   Ordinary deploys produce these, so only the newest folders are kept.
+//! copied into it (a "delivery"). Each delivery uses a new numbered folder in one of two places,
+//! both out of the service's reach:
+//! - Files that the user has agreed to overwrite stay until the user deletes them ([`replaced`]).
+//! - [`DELETED`] is for files that are merely missing from a new upload. Ordinary deploys produce
+//!   these, so only the newest folders are kept.
 
-use super::{Content, UNFINISHED, UploadDelivery, copy, join, make_folders, path_of};
-use disco_model::{
-    base::limits::{DELETED_UPLOAD_BYTES_MAX, DELETED_UPLOADS_MAX},
-    volumes::local_part::REPLACED,
-};
+use super::{Content, UNFINISHED, UploadDelivery, copy, join, path_of, replaced};
+use disco_model::base::limits::{DELETED_UPLOAD_BYTES_MAX, DELETED_UPLOADS_MAX};
 use disco_os::folder::durable;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, DirBuilder, File},
     io,
-    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
 
@@ -28,24 +25,26 @@ use std::{
 const DELETED: &str = "deleted";
 
 impl UploadDelivery<'_> {
-    /// Saves what the delivery is about to destroy. The service's files at `replaced` go into a
-    /// numbered folder inside `volume`. Other files that will be deleted are copied to `notes`, the
-    /// volume's metadata folder, which no container sees. `below` is the path of the delivery's
-    /// destination in `volume`.
+    /// Copies what the delivery is about to destroy to `notes`, the volume's metadata folder, which
+    /// no container sees: the service's files at `replaced`, and the other files that it deletes.
+    /// `below` is the path of the delivery's destination in the volume.
     pub(in crate::container) fn set_aside(
         &self,
         replaced: &[PathBuf],
-        volume: &Path,
         notes: &Path,
         below: &Path,
     ) -> io::Result<()> {
-        // Find the deleted files first, because keeping a folder moves it.
+        // Find the deleted files first, because a replaced folder is removed.
         let mut deleted = self.deletions()?;
         let is_replaced = BTreeSet::from_iter(replaced.iter().map(PathBuf::as_path));
         deleted.retain(|path| !path.ancestors().any(|ancestor| is_replaced.contains(ancestor)));
 
         if !replaced.is_empty() {
-            self.save_entries(replaced, &join(&make_next_folder(volume)?, below))?;
+            replaced::add(notes, None, |folder| {
+                DirBuilder::new().mode(0o700).create(folder)?;
+                self.copy_entries(replaced, &join(folder, below))
+            })?;
+            self.remove_folders(replaced)?;
         }
         if !deleted.is_empty() {
             self.copy_deleted(&deleted, &notes.join(DELETED), below)?;
@@ -98,35 +97,40 @@ impl UploadDelivery<'_> {
         ancestors.into_iter().rev().find(|path| !is_folder(path)).unwrap_or(name)
     }
 
-    /// Saves the volume's entries at `names` in `backup_folder`, which must be on the same file
-    /// system. Folders are moved there, and files are hard-linked. The names are relative to
+    /// Copies the volume's entries at `names` into `backup_folder`. The names are relative to
     /// `self.to`, the delivery's destination in the volume.
-    pub(super) fn save_entries(&self, names: &[PathBuf], backup_folder: &Path) -> io::Result<()> {
-        let mut folders = BTreeSet::new();
+    pub(super) fn copy_entries(&self, names: &[PathBuf], backup_folder: &Path) -> io::Result<()> {
         for name in names {
             // This is usually `name` itself. But if `name` is `a/b`, and the volume has a file or a
             // symbolic link at `a`, then the delivery replaces `a`, so `a` is saved.
             let entry = self.entry_to_save(name);
             let (original, backup) = (join(self.to, entry), join(backup_folder, entry));
             let Ok(metadata) = fs::symlink_metadata(&original) else { continue };
-            let is_saved_already = fs::symlink_metadata(&backup).is_ok();
-            if is_saved_already {
+            if metadata.is_dir() {
+                fs::create_dir_all(&backup)?;
+                copy::folder(&original, &backup)?;
                 continue;
             }
-
-            let folder = backup.parent().unwrap_or(backup_folder);
-            fs::create_dir_all(folder)?;
-
-            // A hard link is safe, because the delivery replaces files and never writes into them.
-            // The file must stay in place, because its replacement may inherit its permissions.
-            if metadata.is_dir() {
-                fs::rename(original, &backup)?;
-            } else {
-                fs::hard_link(original, &backup)?;
+            // A pipe or a socket has no content to save.
+            let has_content = metadata.is_file() || metadata.is_symlink();
+            if has_content && fs::symlink_metadata(&backup).is_err() {
+                fs::create_dir_all(backup.parent().unwrap_or(backup_folder))?;
+                copy::copy_file_or_link(&original, &backup, &metadata)?;
             }
-            folders.insert(folder.to_owned());
         }
-        durable::sync_folders(folders)
+        Ok(())
+    }
+
+    /// Removes the folders among the volume's entries at `names`, once they are saved. Files stay in
+    /// place, because their replacements may inherit their permissions.
+    pub(super) fn remove_folders(&self, names: &[PathBuf]) -> io::Result<()> {
+        for name in names {
+            let entry = join(self.to, self.entry_to_save(name));
+            if fs::symlink_metadata(&entry).is_ok_and(|metadata| metadata.is_dir()) {
+                fs::remove_dir_all(entry)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -142,19 +146,8 @@ fn numbered_folders(top: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     Ok(folders)
 }
 
-fn next_number(top: &Path) -> io::Result<u64> {
+pub(super) fn next_number(top: &Path) -> io::Result<u64> {
     Ok(numbered_folders(top)?.into_keys().next_back().unwrap_or(0) + 1)
-}
-
-/// Makes the next of the numbered folders in [`REPLACED`]. Only the volume's owner may look into
-/// it, because its files leave the folders that have protected them.
-fn make_next_folder(volume: &Path) -> io::Result<PathBuf> {
-    make_folders(volume, Path::new(REPLACED))?;
-    let below = Path::new(REPLACED).join(next_number(&volume.join(REPLACED))?.to_string());
-    make_folders(volume, &below)?;
-    let folder = volume.join(below);
-    fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
-    Ok(folder)
 }
 
 /// Removes the oldest numbered folders in `top` until at most [`DELETED_UPLOADS_MAX`] folders with
@@ -194,6 +187,7 @@ mod tests {
         super::{FileListing, tests::folder},
         *,
     };
+    use disco_model::volumes::local_part::REPLACED;
 
     #[test]
     fn deleted_files_are_kept_outside_the_volume_within_a_bound_and_replaced_files_stay() {
@@ -207,7 +201,7 @@ mod tests {
         let deliver = |last: &str, new: &str| {
             let delivery =
                 UploadDelivery { from: &from, to: &to, last: &listing(last), new: &listing(new) };
-            delivery.set_aside(&delivery.conflicts().unwrap(), &to, &notes, Path::new("")).unwrap();
+            delivery.set_aside(&delivery.conflicts().unwrap(), &notes, Path::new("")).unwrap();
             delivery.apply().unwrap();
         };
         let has = |top: &Path, files: &str| {
@@ -217,13 +211,14 @@ mod tests {
         // Edits and new files need no copy.
         folder(&to, "a=1 d/b=1 kind=1 own=own");
         deliver("a=1 d/b=1 kind=1 own=1", "a=2 d/b=1 kind=1 own=1 f0=1");
-        assert!(!to.join(REPLACED).exists() && !deleted.exists());
+        assert!(!notes.join(REPLACED).exists() && !deleted.exists());
 
         // An interrupted attempt has left a part of a file.
         fs::create_dir_all(&deleted).unwrap();
         folder(&deleted.join(UNFINISHED), "a=");
         deliver("a=2 d/b=1 kind=1 own=1 f0=1", "kind/c=1 f0=1");
-        assert!(has(&to, "kind/c=1 f0=1 .disco-replaced/1/own=own"));
+        assert!(has(&to, "kind/c=1 f0=1"));
+        assert!(has(&notes.join(REPLACED), "1/own=own"));
         assert!(has(&deleted, "1/a=2 1/d/b=1 1/kind=1"));
 
         for number in 0..DELETED_UPLOADS_MAX {
@@ -237,6 +232,6 @@ mod tests {
             remove_oldest_deleted(&deleted, bytes_max).unwrap();
             assert_eq!(numbers(), Vec::from_iter(oldest..=newest));
         }
-        assert!(to.join(REPLACED).join("1/own").exists());
+        assert!(notes.join(REPLACED).join("1/own").exists());
     }
 }
