@@ -82,6 +82,7 @@ pub enum Guard {
     Rollback,
     RegistryLogin,
     FilesOverwritten,
+    UndeployedFiles,
     OptionsReset,
     ScriptFailed,
     Unprotected,
@@ -152,6 +153,8 @@ impl Guard {
             (G::RegistryLogin, Apply | Up | FirstUp | Run | Build) => Flag,
             // Uploaded files would replace files that a service has written.
             (G::FilesOverwritten, Apply | Up | FirstUp) => Flag,
+            // A run would put edits into a folder that it shares with deployed services.
+            (G::UndeployedFiles, Run) => Question,
             // The backup destination, or an option that launches or ends machines, was deleted.
             (G::OptionsReset, Apply | Up | FirstUp | Bootstrap | FirstBootstrap) => Flag,
             // cluster.js has failed, so there is no plan. An emergency rollback must still work.

@@ -334,6 +334,15 @@ pub fn overwritten_files(intent: &Intent) -> Option<Concern> {
     Guard::FilesOverwritten.concern(intent.command, Message::Question(text))
 }
 
+/// Returns the question to ask before a run deploys the edits in `paths`, which it shares with the
+/// services `users`.
+pub fn undeployed_files(paths: &str, users: &str, intent: &Intent) -> Option<Concern> {
+    let text = format!(
+        "The run shares {paths} with {users}, and you have undeployed edits there. Deploy them first?"
+    );
+    Guard::UndeployedFiles.concern(intent.command, Message::Question(text))
+}
+
 /// Returns what the user must see or confirm before a cluster is restored from a backup.
 ///
 /// `older_images` lists the services whose data may have been written by a newer image than the

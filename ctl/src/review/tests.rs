@@ -47,6 +47,7 @@ const GUARDS: &[(Guard, &str)] = &[
     (Guard::Rollback, "always"),
     (Guard::RegistryLogin, "an image needs your `docker login`: `disco secret set registry/HOST`"),
     (Guard::FilesOverwritten, "your files replace a service's own: `--overwrite`; a commit warns"),
+    (Guard::UndeployedFiles, "a run shares a writable folder with a service, and it has edits"),
     (
         Guard::OptionsReset,
         "cluster.js no longer has the backup destination, or an option about machines: `disco apply --reset-options`",
@@ -115,6 +116,7 @@ fn provoke(guard: Guard, command: Command, caller: Caller) -> Option<Concern> {
         Guard::NodeBuild => plan.awaits_build = true,
         Guard::RegistryLogin => return guards::login("ghcr.io", "me", &intent),
         Guard::FilesOverwritten => return guards::overwritten_files(&intent),
+        Guard::UndeployedFiles => return guards::undeployed_files("./site", "web", &intent),
         Guard::OptionsReset => {
             plan.lines.push(line(OptionsReset { options: vec!["nodes".into()] }))
         }

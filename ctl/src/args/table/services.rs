@@ -410,7 +410,10 @@ COMMAND replaces the service's command, but not its entrypoint. `disco` exits wi
 `disco` before SERVICE.
 
 If SERVICE is in a Compose file, `disco run` reads the file as it is now, so you need not run `disco up` first. The services that
-SERVICE depends on are started. Existing tasks of SERVICE stay as they are.",
+SERVICE depends on are started. Existing tasks of SERVICE stay as they are.
+
+A run shares a writable ./folder with the deployed services. If you have edited it, `disco run` asks whether to deploy these edits
+first, and otherwise stops.",
         parse: {
             check_user(user.as_deref())?;
             let changes = RunChanges {

@@ -8,5 +8,6 @@ pub(super) mod logs;
 pub mod on_node;
 pub mod run;
 mod run_dependencies;
+mod run_edits;
 pub mod service;
 pub mod update;

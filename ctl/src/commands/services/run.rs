@@ -6,7 +6,11 @@
 //! when the connection from `disco` closes, or if no program is started within a minute. With
 //! `--detach`, the program is the task's own command instead.
 
-use super::{exec, run_dependencies, service::find};
+use super::{
+    exec, run_dependencies,
+    run_edits::{SharedEdits, may_share_folders},
+    service::find,
+};
 use crate::{
     args::{GlobalFlags, table::RunArgs},
     cluster::{client::feature_level, rollout, status_watch::StatusWatch},
@@ -31,7 +35,6 @@ use crate::{
         text::plain,
     },
 };
-use disco_core::logic::levels;
 use disco_model::{
     base::{codec, secret_text},
     services::{
@@ -88,7 +91,9 @@ pub async fn run(
     // Use the folder's current declaration of the service if possible, and otherwise the deployed
     // one.
     let intent = Intent::new(Command::Run, Caller::detect(args.yes));
-    let attempt = async || task_from_folder(&mut session, &status, &service, &args, intent).await;
+    let mut edits = None;
+    let attempt =
+        async || task_from_folder(&mut session, &status, &service, &args, intent, &mut edits).await;
     let run = retry_while_stale(out, attempt).await?;
     let reply = match run {
         Some(run) => session.client.change(&project, Change::Run(run)).await,
@@ -104,7 +109,10 @@ pub async fn run(
 
     let name_of = if args.changes.detach { detached_name } else { one_off_name };
     let name = name_of(&service, reply.context(&error_summary)?.index);
-    if let Err(failure) = until_started(&mut session, &name, &error_summary).await {
+    let started = until_started(&mut session, &name, &error_summary).await.and_then(|status| {
+        edits.as_ref().map_or(Ok(()), |edits: &SharedEdits| edits.check_arrived(&status, &service))
+    });
+    if let Err(failure) = started {
         // Best effort: the cluster also removes the task by itself, but later.
         let _ = session.client.write(Op::ServiceRemove(v1::ServiceName { name })).await;
         return Err(failure);
@@ -124,12 +132,15 @@ pub async fn run(
 /// Prepares a task from the service's current declaration in the folder: starts its dependencies,
 /// and uploads its images and files. Returns `None` if the deployed declaration should be used
 /// instead, as for a cluster.js service without flags.
+///
+/// `edits` gets the edits of shared folders that the user has agreed to deploy first.
 async fn task_from_folder(
     session: &mut ClusterSession,
     status: &v1::Status,
     service: &str,
     args: &RunArgs,
     intent: Intent,
+    edits: &mut Option<SharedEdits>,
 ) -> Result<Option<v1::RunTask>, Failure> {
     let project = session.project()?;
     let out = session.out;
@@ -137,12 +148,19 @@ async fn task_from_folder(
     let has_flags = args.changes != Default::default();
     let name = project.short_name(service).into_owned();
     let is_folder_service = project.owns(service) && session.is_about_folder();
-    if !(has_flags || is_folder_service && uses_compose(&session.context)) {
+    let needs_folder = has_flags || is_folder_service && uses_compose(&session.context);
+    let may_have_edits =
+        is_folder_service && Modules::are_there(&session.context) && may_share_folders(status);
+    if !needs_folder && !may_have_edits {
         return Ok(None);
     }
 
     group_planning_reads(session);
-    let mut draft = session.draft().await?;
+    let mut draft = match session.draft().await {
+        // A service of cluster.js must run even from a broken folder.
+        Err(_) if !needs_folder => return Ok(None),
+        draft => draft?,
+    };
     // `needs` has the dependencies of the service, and is `None` unless it comes from a Compose
     // file. `-v` and `-p` work by overriding that file, so they require such a service.
     let needs = draft.modules.needs.get(&name).cloned();
@@ -151,26 +169,39 @@ async fn task_from_folder(
         return Err(Failure::negative(format!(
             "these flags need a service of this folder's Compose file, which `{name}` is not"
         )));
-    } else if needs.is_none() && !has_flags {
-        return Ok(None);
     }
+    let runs_as_deployed = needs.is_none() && !has_flags;
+    let needs = needs.filter(|needs| !args.no_deps && !needs.after.is_empty());
     let mut dependencies_draft = draft.clone();
 
     // Limit the plan to this service, without its dependencies (`false`).
     draft.choose([name.clone()], false);
     draft.requested_build = args.rebuilds.then(Default::default);
-    guards::check_protections(&draft)?;
+    if !runs_as_deployed {
+        guards::check_protections(&draft)?;
+    }
+
+    // Check the service and its folders first, so that a refused run starts nothing.
+    if needs.is_some() || may_share_folders(status) {
+        let subject = (name.as_str(), needs.is_some());
+        let find = SharedEdits::find(session, status, &dependencies_draft, subject, intent);
+        let found = match Box::pin(find).await {
+            Err(_) if runs_as_deployed => None,
+            found => found?,
+        };
+        if let Some(found) = found {
+            Box::pin(found.deploy(session, &dependencies_draft, intent)).await?;
+            *edits = Some(found);
+        }
+    }
+    if runs_as_deployed && edits.as_ref().is_none_or(|edits| edits.is_covered_by_deploy) {
+        return Ok(None);
+    }
 
     // Start the dependencies. `keeps_images` leaves them on their current images, even if a tag now
     // points to a newer one.
-    if let Some(needs) = needs.filter(|needs| !args.no_deps && !needs.after.is_empty()) {
+    if let Some(needs) = needs {
         dependencies_draft.scope.keeps_images = true;
-
-        // Check the service itself first, so that a refused run starts nothing.
-        Planner::new(session, dependencies_draft.clone(), intent)
-            .await?
-            .dependencies(session, vec![name])
-            .await?;
         dependencies_draft.choose(needs.after, true);
         run_dependencies::start(session, dependencies_draft, needs.required, intent.caller).await?;
     }
@@ -181,7 +212,9 @@ async fn task_from_folder(
     let sent = settled.send(session).await?;
     let plan = sent.plan();
     if session.context.remote_cluster().is_some() && !edits_file {
-        for (service, difference) in run_dependencies::differences(plan) {
+        // The edits of shared folders are deployed by now, or with the run.
+        let ignored: &[&str] = if edits.is_some() { &["volumes"] } else { &[] };
+        for (service, difference) in run_dependencies::differences(plan, ignored) {
             out.say(format!(
                 "this run uses changes that are not deployed to {service}: {difference}"
             ));
@@ -195,11 +228,7 @@ async fn task_from_folder(
             .hint("use a `disco` that is as new as the cluster")
     })?;
 
-    // Remove the host name only if the cluster is new enough. An older leader refuses a spec that
-    // differs in this way from the plan if it comes with a deploy certificate, as from a CI job.
-    if status.feature_level >= levels::RUN_HOST_NAMES {
-        remove_default_host_name(&mut spec, &draft.modules, &project.short_name(service));
-    }
+    remove_default_host_name(&mut spec, &draft.modules, &name);
     build_task(&session.context, service, spec, args, &draft).map(Some)
 }
 
@@ -377,12 +406,12 @@ fn secret_references(spec: &mut ServiceSpec) -> impl Iterator<Item = &mut String
 
 /// Waits until the task of the one-off service `name` has started, and shows its progress. Fails if
 /// the service disappears, or if its condition shows that it will not start. `error_summary` is the
-/// first line of an error.
+/// first line of an error. Returns the last status.
 async fn until_started(
     session: &mut ClusterSession,
     name: &str,
     error_summary: &str,
-) -> Result<(), Failure> {
+) -> Result<v1::Status, Failure> {
     let progress = Progress::new(session.out);
     let mut last_printed = String::new();
     let mut watch = StatusWatch::default();
@@ -394,7 +423,7 @@ async fn until_started(
             // A detached run that is already gone must have started, or the cluster would have kept
             // it.
             if is_detached(name) {
-                return Ok(());
+                return Ok(status.clone());
             }
             // A task that is refused a volume can be gone before any status shows its error.
             let origin = service_of_one_off(name);
@@ -414,7 +443,7 @@ async fn until_started(
         let has_run =
             |task: &v1::Task| is_detached(name) && task.exit_code.or(task.exit_signal).is_some();
         if task.is_some_and(|task| task.pid != 0 || has_run(task)) {
-            return Ok(());
+            return Ok(status.clone());
         }
         if let Some(cause) = service.condition().blocking_cause() {
             return Err(Failure::negative(error_summary).because(plain(&cause.message)));

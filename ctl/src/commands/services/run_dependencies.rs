@@ -60,7 +60,7 @@ pub async fn start(
     // On a remote cluster, plan a deploy, including the mounted files, only to report how the
     // existing services differ. That plan is not carried out.
     let plan = planner.with_files(session).await?;
-    for (service, difference) in differences(&plan) {
+    for (service, difference) in differences(&plan, &[]) {
         session.out.say(format!("{service} stays as it is; the file differs: {difference}"));
     }
 
@@ -111,7 +111,8 @@ pub async fn start(
 }
 
 /// Returns each existing service that `plan` would change, with a description of the change.
-pub fn differences(plan: &Plan) -> Vec<(String, String)> {
+/// Changes of the options in `ignored` are left out.
+pub fn differences(plan: &Plan, ignored: &[&str]) -> Vec<(String, String)> {
     let mut differences = Vec::new();
     for change in plan.changes().cloned() {
         match change {
@@ -119,7 +120,11 @@ pub fn differences(plan: &Plan) -> Vec<(String, String)> {
                 // Ignore two differences that are not the user's edits. The plan for `disco run`
                 // leaves out the service's dependencies, whose options begin with `after.`. And
                 // `stopped` differs if somebody has stopped the service.
-                let is_edit = |option: &str| !option.starts_with("after.") && option != "stopped";
+                let is_edit = |option: &str| {
+                    !option.starts_with("after.")
+                        && option != "stopped"
+                        && !ignored.contains(&option)
+                };
                 // `options` names the changed options, and `changes` has a description of each, in
                 // the same order.
                 let edits = options.iter().zip(changes).filter(|(option, _)| is_edit(option));
