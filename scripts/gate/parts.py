@@ -243,6 +243,7 @@ FULL = [
         needs=["uidmap"],
     ),
     scenes("compose/kept", needs=["restic"]),
+    scenes("compose/shared-folders"),
     # An ordinary user's `disco up`: a web app with PostgreSQL, her own files, backups, and killed processes.
     scenes("compose/rootless", after=["tools:images", "tools:builder"], needs=["uidmap"]),
     replace(scenes("compose/rootless:memory", only="memory", after=["static"], needs=["uidmap"]), env=STATIC),

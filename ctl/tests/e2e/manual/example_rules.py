@@ -331,6 +331,7 @@ RULES: dict[str, dict[str, Rule]] = {
         "volume move": Rule(before="disco volume ls | grep '^data  *n2' || disco volume move data n2 --yes", then=HAS_ROW),
         "nfs:": Rule("planned", "needs a kernel with NFS; the test program `machine` boots one, and mounts such shares"),
         "notes/deleted": Rule("elsewhere", "folders"),
+        "disco-replaced": Rule("elsewhere", "shared-folders"),
         "volume accept": Rule("elsewhere", "trouble"),
         "./site": Rule(files={"site/index.html": "", "nginx.conf": "", "data/seed": ""}),
     },
