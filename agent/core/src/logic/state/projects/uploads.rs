@@ -46,14 +46,15 @@ impl State {
             project,
             pending: pending.map(|script| script.version),
             versions,
-            mounts: mounts.collect(),
+            // A volume has one upload, whichever service has brought it.
+            mounts: mounts.map(|own| self.wanted_files(own, None).unwrap_or(own)).collect(),
         }
     }
 
     /// Returns the images of all stored uploads of the project. Its deploy logins may read these.
     pub(crate) fn upload_images_of(&self, project: &ProjectName) -> Vec<Digest> {
         let is_upload = |name: &str| is_image_name(name) && owner(name).as_ref() == Some(project);
-        let of_versions = self.files_of_modules();
+        let of_versions = self.files_of_modules().chain(self.images_of_wanted_uploads());
         let specs = self.services_of(project).flat_map(|service| service.specs.values());
         let of_services = specs.flat_map(|spec| &spec.container).flat_map(|it| it.file_images());
         let used = of_versions.chain(of_services).filter(|image| is_upload(&image.name));

@@ -223,7 +223,7 @@ impl State {
 
     /// Returns the upload that the folder of the mount `files` must have on `node`, or on every node
     /// whose turn has come. Returns `None` if none is recorded, so that the mount's own counts.
-    pub(super) fn wanted_files(
+    pub(in crate::logic::state) fn wanted_files(
         &self,
         files: &LocalFiles,
         node: Option<NodeId>,
