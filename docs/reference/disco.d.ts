@@ -314,7 +314,7 @@ declare class Cluster {
    */
   volume(name: string, options: { size?: Size; disk?: Size; mirrors?: 2; on_loss?: "wait" | { restore: Duration }; backup?: boolean | { every?: Duration; before?: (string | Secret)[]; pause?: Duration; skip?: string[] } }): void;
   /**
-   * In configure() of the first project: how nodes build images. `disco apply` then no longer asks before such a build.
+   * In configure() of the first project: how nodes build images. `disco` then no longer asks before a build as root.
    * Defaults: the `memory` that is free on the node, a `deadline` of "30m", and a `cache` of "5GiB" on each node.
    * `image`: a pushed builder image.
    * `user_namespace`: root of a build is an ordinary user of the node. Default: where the kernel allows it (docs/reference/builds.md).

@@ -13,7 +13,7 @@ use super::{
     },
     builder_image,
     client::Client,
-    node_builder,
+    node_builder::{self, NodeBuild},
     version::is_commit,
 };
 use crate::{
@@ -140,7 +140,7 @@ impl Sent {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum BuildPolicy {
     Never,
-    /// Stop before a build on a node that `cluster.builds()` has not allowed.
+    /// Stop before a node builds as root, unless `cluster.builds()` has allowed builds.
     AskForNodes,
     Anywhere,
 }
@@ -240,21 +240,28 @@ pub async fn send_changed(
                         .await?
                 }
                 BuildSite::Nodes(planned) => {
-                    // A build on a node needs no question if `cluster.builds()` allows it, or if
-                    // the user has already let a node run these very steps.
-                    let is_allowed = planned.options.is_some()
+                    // A build as root needs no question if `cluster.builds()` allows it, or if the
+                    // user has already let a node run these very steps.
+                    let may_use_root = policy == BuildPolicy::Anywhere
+                        || planned.options.is_some()
                         || last.is_some_and(|it| it.is_from_node() && it.is_repeated_by(&recipe));
                     let attempt = recipe.narrowed();
                     let new_record = Sent::before_build(&attempt, last, out);
-                    out.say(built_on_node(&recipe));
-                    if policy == BuildPolicy::AskForNodes && !is_allowed {
-                        return Ok(Outcome { is_any_new, awaits_build: true, changes: Vec::new() });
+                    out.say(built_on_node(&recipe, planned));
+                    let needs_consent =
+                        Outcome { is_any_new, awaits_build: true, changes: Vec::new() };
+                    if !may_use_root && !is_isolated(planned) {
+                        return Ok(needs_consent);
                     }
                     if !std::mem::replace(&mut has_builder, true) && has_usual_builder(planned) {
                         builder_image::provide(client, context, out, project, planned).await?;
                     }
 
-                    build_on_node(client, out, project, attempt, planned, new_record, last).await?
+                    let build = NodeJob { project, planned, may_use_root };
+                    match build.run(client, out, attempt, new_record, last).await? {
+                        Some(record) => record,
+                        None => return Ok(needs_consent),
+                    }
                 }
             },
         };
@@ -410,8 +417,10 @@ pub async fn changed(
             match build_site::choose(recipe, node_builds(plan).as_ref()).await {
                 Ok(BuildSite::Here(_)) => {}
                 Ok(BuildSite::Nodes(planned)) => {
-                    out.say(built_on_node(recipe));
-                    needing_consent.extend(planned.options.is_none().then_some(name));
+                    out.say(built_on_node(recipe, planned));
+                    if planned.options.is_none() && !is_isolated(planned) {
+                        needing_consent.push(name);
+                    }
                 }
                 Err(_) if last.is_some_and(|last| last.is_reused_for(recipe)) => {}
                 Err(failure) => out.say(format!("warning: {}", failure.in_one_line())),
@@ -503,13 +512,15 @@ fn node_builds(plan: &v1::PlanReply) -> Option<PlannedBuilds> {
     codec::decode(&plan.node_builds).ok()
 }
 
-/// Returns the notice that an image is built on a node, with the risk that this involves.
-fn built_on_node(recipe: &BuildRecipe) -> String {
-    plain(&format!(
-        "the image {} is built in the cluster, for {}: {BUILD_RISK}",
-        recipe.name,
-        recipe.architectures.join(" and ")
-    ))
+fn is_isolated(planned: &PlannedBuilds) -> bool {
+    planned.is_isolated == Some(true)
+}
+
+/// Returns the notice that an image is built on a node, with the risk of a build as root.
+fn built_on_node(recipe: &BuildRecipe, planned: &PlannedBuilds) -> String {
+    let architectures = recipe.architectures.join(" and ");
+    let risk = if is_isolated(planned) { String::new() } else { format!(": {BUILD_RISK}") };
+    plain(&format!("the image {} is built in the cluster, for {architectures}{risk}", recipe.name))
 }
 
 /// The digests of the cluster's images, by their full names.
@@ -736,29 +747,41 @@ async fn send_archive_if_changed(
     Ok(Sent { digest, source: id, ..Sent::default() })
 }
 
-/// Builds `recipe` on a node, and returns `record`, the image's entry for `.disco/images`, with the
-/// new digest. `last` is the entry of the previous build. `planned` is the cluster's report on how
-/// it can build.
-///
-/// The first attempt may send only the part of the context that the Dockerfile seems to need
-/// (`context_patterns`). If that is not enough, a second attempt sends the whole context.
-async fn build_on_node(
-    client: &mut Client,
-    out: Out,
-    project: &ProjectName,
-    mut recipe: BuildRecipe<'_>,
-    planned: &PlannedBuilds,
-    mut record: Sent,
-    last: Option<&Sent>,
-) -> Result<Sent, Failure> {
-    loop {
-        if let Some(digest) = node_builder::build(client, out, project, &recipe, planned).await? {
-            return Ok(Sent { digest, ..record });
+/// What a build on a node needs besides its recipe.
+struct NodeJob<'a> {
+    project: &'a ProjectName,
+    /// The cluster's report on how it can build.
+    planned: &'a PlannedBuilds,
+    may_use_root: bool,
+}
+
+impl NodeJob<'_> {
+    /// Builds `recipe`, and returns `record`, the image's entry for `.disco/images`, with the new
+    /// digest. `last` is the entry of the previous build. Returns `None` if the node can build only
+    /// as root, which is not allowed.
+    ///
+    /// The first attempt may send only the part of the context that the Dockerfile seems to need
+    /// (`context_patterns`). If that is not enough, a second attempt sends the whole context.
+    async fn run(
+        self,
+        client: &mut Client,
+        out: Out,
+        mut recipe: BuildRecipe<'_>,
+        mut record: Sent,
+        last: Option<&Sent>,
+    ) -> Result<Option<Sent>, Failure> {
+        let NodeJob { project, planned, may_use_root } = self;
+        loop {
+            match node_builder::build(client, out, project, &recipe, planned, may_use_root).await? {
+                NodeBuild::Done(digest) => return Ok(Some(Sent { digest, ..record })),
+                NodeBuild::NeedsRoot => return Ok(None),
+                NodeBuild::NeedsWholeContext => {
+                    // Drop the filter, and hash the sources again.
+                    recipe.widen();
+                    record = Sent::before_build(&recipe, last, out);
+                }
+            }
         }
-        // `None` means that the build needs more files. Drop the filter, and hash the sources
-        // again.
-        recipe.widen();
-        record = Sent::before_build(&recipe, last, out);
     }
 }
 

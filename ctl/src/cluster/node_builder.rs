@@ -48,24 +48,35 @@ const KEPT: &str = "\u{1e}kept";
 /// The log line by which `disco-build` asks for the whole context, because the steps of a base
 /// image may read any file in it.
 const NEEDS_ALL: &str = "\u{1e}all";
+/// The log line by which `disco-isolate` says that the node cannot create a user namespace.
+const NEEDS_ROOT: &str = "\u{1e}root";
 const OLD_BUILDER: &str = "warning: the cluster's builder image is of an earlier release, which \
     uses no user namespace and differs more from Docker; to replace it, run `disco image rm \
     disco-builder`: an administrator's next build then sends the builder image that is installed \
     beside `disco`";
 
 /// What the builder's log has reported during one attempt: its last ordinary line, and whether the
-/// markers `KEPT` and `NEEDS_ALL` have occurred.
+/// markers `KEPT`, `NEEDS_ALL` and `NEEDS_ROOT` have occurred.
 #[derive(Default)]
 struct Log {
     last_line: Option<String>,
     is_kept: bool,
     needs_all: bool,
+    needs_root: bool,
 }
 
-/// Builds the image on the nodes, for each architecture in turn, and returns the digest of the
-/// combined image. Retries a build that is interrupted.
-///
-/// Returns `None` if the recipe has only part of the build context and the builder needs all of it.
+/// How a build on the nodes has ended, unless it has failed.
+pub enum NodeBuild {
+    /// The digest of the combined image.
+    Done(String),
+    /// The recipe has only part of the build context, and the builder needs all of it.
+    NeedsWholeContext,
+    /// No step has run, because the node cannot create a user namespace.
+    NeedsRoot,
+}
+
+/// Builds the image on the nodes, for each architecture in turn. Retries a build that is
+/// interrupted. Unless `may_use_root`, the steps run only in a user namespace.
 ///
 /// # Errors
 /// A build fails, or is interrupted again and again.
@@ -75,16 +86,20 @@ pub async fn build(
     project: &ProjectName,
     recipe: &BuildRecipe<'_>,
     planned: &PlannedBuilds,
-) -> Result<Option<String>, Failure> {
+    may_use_root: bool,
+) -> Result<NodeBuild, Failure> {
+    let mut options = planned.options.clone().unwrap_or_default();
+    if !may_use_root {
+        options.user_namespace = Some(true);
+    }
     let mut digest = String::new();
     for architecture in &recipe.architectures {
         let mut input = Arc::new(BuildInput::of(recipe, architecture, false)?);
-        let options = Some(planned.options.clone().unwrap_or_default());
         let order = BuildOrder {
             project: project.clone(),
             architecture: architecture.clone(),
             secrets: input.secrets.clone(),
-            options,
+            options: Some(options.clone()),
         };
         let build = Some(v1::BuildStart { order: codec::encode(&order) });
         let header = v1::ImagePiece {
@@ -116,6 +131,9 @@ pub async fn build(
                 Err(status) => status,
             };
 
+            if log.needs_root && !may_use_root {
+                return Ok(NodeBuild::NeedsRoot);
+            }
             let failure = recipe.build_failure().because_of(&status);
             let is_refused = !code_of(&status).is_empty() && !RefusalCode::Busy.is_in(&status);
             if status.code() != Code::Unavailable && is_refused {
@@ -132,7 +150,7 @@ pub async fn build(
                         "the build begins again, this time with the whole folder instead of a \
                          part of it",
                     );
-                    return Ok(None);
+                    return Ok(NodeBuild::NeedsWholeContext);
                 }
                 return Err(log.last_line.into_iter().fold(failure, Failure::because));
             }
@@ -148,7 +166,7 @@ pub async fn build(
             Timer::after(Duration::from_secs(pause)).await;
         };
     }
-    Ok(Some(digest))
+    Ok(NodeBuild::Done(digest))
 }
 
 /// Runs one attempt of a build on a node: uploads `input` through `pieces`, prints the build's log
@@ -200,10 +218,11 @@ async fn follow(
 
                     // Print on another thread, so that a slow reader of the output does not keep
                     // the connection from answering pings.
-                    let Log { last_line, is_kept, needs_all } =
+                    let Log { last_line, is_kept, needs_all, needs_root } =
                         smol::unblock(move || show(out, &lines)).await;
                     log.last_line = last_line.or(log.last_line.take());
                     log.needs_all |= needs_all;
+                    log.needs_root |= needs_root;
 
                     // Record the node's cached version at once, because the user may interrupt the
                     // build.
@@ -238,6 +257,8 @@ fn show(out: Out, text: &[u8]) -> Log {
             log.is_kept = true;
         } else if line == NEEDS_ALL {
             log.needs_all = true;
+        } else if line == NEEDS_ROOT {
+            log.needs_root = true;
         } else {
             out.say(line);
             log.last_line = Some(plain(line));

@@ -128,6 +128,10 @@ pub struct PlannedBuilds {
     /// A declared service runs in [`BUILDER`].
     #[n(6)]
     pub runs_builder: bool,
+    /// Whether a build gets a user namespace, if its node can create one. `None`: the leader runs
+    /// release 0.4.0.
+    #[n(7)]
+    pub is_isolated: Option<bool>,
 }
 
 /// Returns the bytes of memory and of swap for a build that has no memory limit: what is free on

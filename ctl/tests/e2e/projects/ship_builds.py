@@ -19,7 +19,7 @@ from rig.forge import write_files
 from rig.pages import type_in
 from rig.scene import becomes, not_run, outcome, same, says
 from rig.shipyard import BASE, LOGIN, PRIVATE_REGISTRY, REGISTRY, Ship
-from rig.world import MACHINE, run, start
+from rig.world import MACHINE, ROOT, run, start
 
 SITE = f'FROM {BASE}\nCOPY . /www\nCMD ["serve"]\n'
 
@@ -64,14 +64,12 @@ def a_machine_without_a_builder_has_a_node_build(s: Ship) -> None:
     s.files({"Dockerfile": f'FROM {BASE}\nRUN echo step-$((6*7))\nCOPY . /app\nHEALTHCHECK --interval=1s CMD touch /checked'})
     s.files({"cluster.js": s.script('cluster.service("web", { build: ".", command: ["serve"], stop: { signal: "SIGKILL" } });')})
     s.host("ln -s .disco/admin.key link; chmod 751 index.html")
-    says(ends_with(2, lambda: s.disco("plan", **bare)), "can take control of the node")
-    refused = refusal_of(lambda: s.disco("apply", **bare))
-    says(refused, "+ service web", "Build on a node, and add web? no")
-    same("an image without consent", f"{s.project}/" in s.disco("image", "ls", "--json"), False)
+    planned = ends_with(2, lambda: s.disco("plan", **bare))
+    same(f"a build, and its risk, in {planned}", ["is built in the cluster" in planned, "take control" in planned], [True, False])
 
     def apply_at_a_terminal() -> str:
         said = type_in(f"PATH=/nowhere {s.cluster.program} apply", s.folder)
-        same(f"the questions in {said}", said.count("[yes/no]"), 1)
+        same(f"the questions in {said}", [said.count("[yes/no]"), "Build on a node" in said], [1, False])
         return said
 
     says(apply_at_a_terminal(), "step-42", "built image ./", "add the line `.env` to .dockerignore")
@@ -305,6 +303,34 @@ def a_deploy_certificate_needs_a_permission_to_build(s: Ship) -> None:
     says(s.apply(web()), "built image")
 
 
+def only_a_build_as_root_needs_a_yes(s: Ship) -> None:
+    # On the user's own machine, only `apply` asks about builds.
+    def apply(page: str, *flags: str) -> str:
+        s.files({"index.html": page})
+        return s.disco("apply", *flags)
+
+    def push_builder(folder: Path) -> None:
+        s.cluster.disco(s.cluster.home, "image", "push", "disco-builder", str(next(folder.glob("disco-builder-*.tar"))))
+
+    s.files({"Dockerfile": SITE, "cluster.js": s.script(web())})
+    apply("one", "--yes")
+    says(refusal_of(lambda: apply("two")), "built image", "Update web? no")
+
+    # The kernel refuses the ids that this builder image asks for, as it refuses the usual ones in an LXC container.
+    broken = s.cluster.work / "no-namespace"
+    isolate = (ROOT / "scripts/builder/disco-isolate").read_text().replace("first=2010000000", "first=4294967295")
+    write_files(broken, {"files/usr/local/bin/disco-isolate": isolate})
+    (broken / "files/usr/local/bin/disco-isolate").chmod(0o755)
+    run(ROOT / "scripts/builder-image", "--disco", s.cluster.work / "disco", "--out", broken, "--add", broken / "files")
+    push_builder(broken)
+    s.stack.callback(push_builder, s.cluster.work / "builder")
+    refused = refusal_of(lambda: apply("three"))
+    says(refused, "gives builds no user namespace", "Build on a node, and")
+    same("a step has run without consent", "STEP" in refused, False)
+    says(apply("three", "--yes"), "the steps run as its root")
+    same("a build with consent", inside(s, "cat /www/index.html"), "three")
+
+
 def a_missing_builder_image_is_explained(s: Ship) -> None:
     def is_removed() -> bool:
         outcome(lambda: s.disco("image", "rm", "disco-builder"))
@@ -410,6 +436,7 @@ TOGETHER = [
 ALONE = [
     a_node_keeps_the_folder_and_a_sound_cache,
     root_of_a_build_is_an_ordinary_user_of_the_node,
+    only_a_build_as_root_needs_a_yes,
     a_missing_builder_image_is_explained,
     a_deploy_certificate_needs_a_permission_to_build,
     a_build_ends_at_its_limits_and_costs_no_request,

@@ -278,7 +278,13 @@ impl State {
         // `BUILDER` is the name of the builder image, which may not have been pushed yet.
         let builder_architectures =
             self.pushed_image(BUILDER).and_then(|image| self.architectures_of(&image).cloned());
+        // The build of a deploy certificate gets the stored options, and not the declared ones.
+        let is_isolated = [options, stored_options].into_iter().all(|options| {
+            let chosen = options.as_ref().and_then(|options| options.user_namespace);
+            chosen.unwrap_or(self.isolates_builds.is_some())
+        });
         PlannedBuilds {
+            is_isolated: Some(is_isolated),
             options: options.as_deref().cloned(),
             needed_architectures: local_images.iter().map(with_architectures).collect(),
             node_architectures: self.architectures_of_nodes(&|node| !node.is_device()),
