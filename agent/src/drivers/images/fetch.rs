@@ -11,7 +11,7 @@ use super::{
     archive,
     blobs::{BlobStore, PartialBlob},
     error::{ImageStoreError, cannot},
-    http::HttpError,
+    http::{CONNECT_MAX, HttpError},
     manifest::{Blob, Platform},
     name::ImageName,
     order::{FetchOrder, FetchReport, FetchWork, RegistryLogin, ResolveError, TagQuery},
@@ -31,6 +31,7 @@ use disco_model::{
 use disco_os::{digest::digest_of, frame::blocking, syscall};
 use std::{
     cell::Cell,
+    collections::BTreeMap,
     io::{self, Read, Write as _},
     os::unix::net::UnixStream,
     path::Path,
@@ -256,20 +257,28 @@ impl Job {
 
     /// Resolves image tags to digests on several threads, and returns the results in the order of
     /// `queries`. After a slow failure of a registry, its remaining names get only one attempt
-    /// each, so that a broken registry does not cause a long wait for every name.
+    /// each, and none after a timeout, so that a broken registry does not cause a long wait for
+    /// every name.
     fn look_up_all(&self, queries: &[TagQuery]) -> Vec<Result<Digest, ResolveError>> {
         let job_without_retries = Job { patience: Duration::ZERO, ..self.clone() };
-        let failed_registries = Mutex::new(Vec::new());
+        // The registries that have failed slowly, each with its error if that was a timeout.
+        let failed_registries = Mutex::new(BTreeMap::<_, Option<ResolveError>>::new());
         let failed_registries = || failed_registries.lock().unwrap_or_else(PoisonError::into_inner);
         let look_up = |query: &TagQuery| {
             let name: ImageName = query.name.parse().map_err(ResolveError::Other)?;
             let registry = name.registry.clone();
-            let job =
-                if failed_registries().contains(&registry) { &job_without_retries } else { self };
+            let job = match failed_registries().get(&registry) {
+                None => self,
+                Some(None) => &job_without_retries,
+                Some(Some(timeout)) => return Err(ResolveError::clone(timeout)),
+            };
             let started_at = Instant::now();
             let answer = job.look_up(name, query);
-            if answer.is_err() && started_at.elapsed() >= self.patience / 4 {
-                failed_registries().push(registry);
+            if let Err(error) = &answer
+                && started_at.elapsed() >= self.patience / 4
+            {
+                let has_timed_out = started_at.elapsed() >= CONNECT_MAX;
+                failed_registries().insert(registry, has_timed_out.then(|| error.clone()));
             }
             answer
         };
@@ -304,11 +313,20 @@ impl Job {
         // Run the closure against each mirror and then the registry, until one succeeds.
         let result = self.ask_sources(name, query.login.clone(), |job, registry| {
             let digest = job.retry(|| {
+                let started_at = Instant::now();
                 let hash_manifest = || registry.manifest(&reference).map(|json| digest_of(&json));
                 let result =
                     registry.resolve().and_then(|digest| digest.map_or_else(hash_manifest, Ok));
                 is_login_refused.set(matches!(result, Err(HttpError::LoginRefused(_))));
-                result
+                match result {
+                    // The project can keep the image that it has, so do not wait twice.
+                    Err(HttpError::Temporary { why, .. })
+                        if !query.wants_documents && started_at.elapsed() >= CONNECT_MAX =>
+                    {
+                        Err(HttpError::Permanent(why))
+                    }
+                    result => result,
+                }
             })?;
             if query.wants_documents {
                 // Call `config_of` only to get the image's manifest and configuration into the

@@ -13,7 +13,7 @@ use ureq::{
     http::{HeaderMap, Method, Request, Response, Uri, header},
 };
 
-const CONNECT_MAX: Duration = Duration::from_secs(10);
+pub(super) const CONNECT_MAX: Duration = Duration::from_secs(10);
 /// A request fails if the server sends nothing for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 const REDIRECTS_MAX: usize = 5;
