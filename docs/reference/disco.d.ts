@@ -469,7 +469,7 @@ interface ServiceSpec {
   /**
    * A container image, which Disco runs without Docker: "postgres:16", "ghcr.io/me/app:2", or the name of an image from `disco image push`.
    * `disco apply` resolves the name to the exact image that it refers to now. All nodes run that image until the next apply or
-   * `disco service update`.
+   * `disco service update`. A service with data keeps it through applies too, until `disco pull`.
    */
   image?: string;
   /**

@@ -430,8 +430,9 @@ pub struct ApplyPlan {
     pub output: String,
     /// See `ScriptReport::unresolved`.
     pub registry_without_login: String,
-    /// The stateful services whose tags have moved without a `disco pull`, each with its tag.
-    pub moved_tags: BTreeMap<String, String>,
+    /// The tags without a pull policy that are not looked up, each with the service for whose data
+    /// it is held.
+    pub held_images: BTreeMap<String, String>,
     /// The image names that keep their digest because they cannot be looked up in their registry.
     pub unchecked_images: Vec<String>,
     pub reused_volumes: Vec<ReusedVolume>,
@@ -695,6 +696,10 @@ pub struct ServiceView {
     pub ties: Vec<crate::volumes::ties::PlacementConstraint>,
     /// How long the first health check waits in the current start on a new volume, or 0.
     pub first_check_delay_ms: u64,
+    /// Whether a pull policy keeps `disco service update --all` from updating the image.
+    pub keeps_image: bool,
+    /// The image of the service's tag that a rollback has replaced.
+    pub rolled_back_image: Option<Digest>,
     /// `None` if the service is not placed on devices.
     pub devices: Option<crate::services::service_record::DeviceProgress>,
 }

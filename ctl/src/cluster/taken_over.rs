@@ -442,8 +442,12 @@ impl TakenOver {
             // `tag` is the registry image that the Compose file names, like `postgres:16`, or
             // `None` if the service is built. Pull it only if the cluster lacks it.
             let tag = tag_of(&original, name);
-            if let Some(tag) = tag {
-                draft.scope.pull_policies.entry(tag.into()).or_insert(PullPolicy::Missing);
+            if let Some(tag) = tag
+                && !draft.scope.always_pulled.contains(name)
+                && !draft.scope.pull_policies.contains_key(tag)
+            {
+                draft.scope.pull_policies.insert(tag.into(), PullPolicy::Missing);
+                draft.scope.implied_policies.insert(tag.into());
             }
             // Look up what the migration has recorded for this service.
             let service = self.service(name, tag);

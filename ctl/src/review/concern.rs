@@ -76,8 +76,6 @@ pub enum Guard {
     VariableCleared,
     PublicPort,
     UnseenVersion,
-    TagMoved,
-    DatabaseTagMoved,
     NodeBuild,
     Rollback,
     RegistryLogin,
@@ -143,10 +141,6 @@ impl Guard {
                 TerminalQuestion
             }
             (G::PublicPort | G::UnseenVersion, FirstBootstrap) => Note,
-            // The image tag of a service with data now points to a newer image.
-            (G::TagMoved, Up) => TerminalQuestion,
-            // The same for a database, whose newer image may convert the data.
-            (G::DatabaseTagMoved, Up | Run) => Question,
             // A node would build an image, as root.
             (G::NodeBuild, Apply | Up | Run | Build) => Question,
             // The cluster would be given the user's `docker login`.
@@ -200,6 +194,8 @@ pub enum Message {
     /// Shown before that list, as `subject: detail`.
     Remark(v1::PlannedChange),
     Warning(String),
+    /// Shown like a remark. It describes no change, so it is no item of `plan --json`.
+    Note(String),
     /// Not printed, because the plan's confirmation prompt already covers it.
     Implied(&'static str),
     /// A separate question, asked before the plan's confirmation prompt.
@@ -213,7 +209,7 @@ impl Message {
             Message::Line(line) | Message::Remark(line) => {
                 format!("{}: {}", line.subject, line.detail)
             }
-            Message::Warning(text) | Message::Question(text) => text.clone(),
+            Message::Warning(text) | Message::Note(text) | Message::Question(text) => text.clone(),
             Message::Implied(text) => (*text).to_owned(),
             Message::Failure(failure) => failure.in_one_line(),
         }

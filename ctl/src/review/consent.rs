@@ -63,7 +63,7 @@ impl Consent {
         for concern in concerns.into_iter().filter(|concern| !self.is_already_accepted(concern)) {
             let text = plain(&concern.message.text());
             match concern.message {
-                Message::Remark(_) => self.out.say(text),
+                Message::Remark(_) | Message::Note(_) => self.out.say(text),
                 Message::Warning(_) | Message::Failure(_) => {
                     self.out.say(format!("warning: {text}"))
                 }

@@ -13,11 +13,10 @@ use super::{
 use crate::{
     folder::modules::{DO_WITHOUT, Draft},
     render::plan::service,
-    terminal::{message::Failure, names::shown},
+    terminal::{message::Failure, names::shown, text::plain},
 };
-use disco_model::{projects::plan_line::PlannedChange, services::image::is_database};
+use disco_model::projects::plan_line::PlannedChange;
 use proto::wire::to_proto::planned;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// The end of the warning for a folder that is probably not a version of the deployed project.
 const AS_ANOTHER_SITE: &str = ". It removes all services of that version: to run this folder beside \
@@ -152,6 +151,9 @@ fn add_notices(plan: &Plan, draft: &Draft, add: &mut impl FnMut(Guard, Message))
             text.replace(&format!("`{name}`"), &format!("`{}`", shown(name)))
         });
         add(Guard::Notice, Message::Warning(warning));
+    }
+    for (tag, service) in &plan.reply.held_images {
+        add(Guard::Notice, Message::Note(held_image(tag, service)));
     }
     if !plan.kept_options.is_empty() {
         let options = plan.kept_options.clone();
@@ -295,23 +297,13 @@ fn reads(draft: &Draft) -> impl Iterator<Item = PlannedChange> {
     shell.into_iter().chain(draft.variables().notes()).chain(files)
 }
 
-/// Returns each image tag that now points to a newer image, with the question whether to update to
-/// it. The question exists because a newer image may migrate a service's data irreversibly. If the
-/// user declines, the rest of the plan is still applied.
-///
-/// The list is empty with `--pull`, and if this command does not ask about tags.
-pub fn moved_tags(plan: &Plan, intent: &Intent) -> Vec<(String, Concern)> {
-    let mut services_by_tag = BTreeMap::<&String, BTreeSet<&str>>::new();
-    for (service, tag) in &plan.reply.moved_tags {
-        services_by_tag.entry(tag).or_default().insert(service);
-    }
-    let concerns = services_by_tag.into_iter().filter_map(|(tag, services)| {
-        let services = Vec::from_iter(services.into_iter().map(shown)).join(" and ");
-        let text = format!("{tag} now points to a newer image. Run it on the data of {services}?");
-        let guard = if is_database(tag) { Guard::DatabaseTagMoved } else { Guard::TagMoved };
-        Some((tag.clone(), guard.concern(intent.command, Message::Question(text))?))
-    });
-    if intent.has_pull_flag { Vec::new() } else { concerns.collect() }
+/// Returns the plan's line for a `tag` that is not looked up, because `service` has data.
+pub fn held_image(tag: &str, service: &str) -> String {
+    plain(&format!(
+        "image {tag}: held for the data of {} until `disco pull`; Compose's `pull_policy: always` \
+         follows the tag, and `missing` silences this line",
+        shown(service)
+    ))
 }
 
 /// Returns the question whether to give the user's registry login to the cluster. `--yes` does not

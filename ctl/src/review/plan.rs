@@ -20,8 +20,6 @@ pub struct Intent {
     pub skips_reload: bool,
     /// `--no-build`: services run the builds that the cluster has.
     pub skips_builds: bool,
-    /// `--pull` has decided whether services get the newer images that their tags point to.
-    pub has_pull_flag: bool,
     pub removes_orphans: bool,
     /// `-f` names the Compose files. A service that they lack may come from another file, so `--yes`
     /// does not remove it.

@@ -41,9 +41,7 @@ const GUARDS: &[(Guard, &str)] = &[
     (Guard::VariableCleared, "an empty `KEY=` clears a stored value"),
     (Guard::PublicPort, "a server opens a port to everybody that the deployed version lacks"),
     (Guard::UnseenVersion, "this folder has neither seen the deployed version nor has it in git"),
-    (Guard::TagMoved, "a service with data gets a newer image; after a no, the rest is applied"),
-    (Guard::DatabaseTagMoved, "the same for a database; a script without `--yes` answers no"),
-    (Guard::NodeBuild, "a node builds an image, without `cluster.builds()`"),
+    (Guard::NodeBuild, "a node builds an image as root, without `cluster.builds()`"),
     (Guard::Rollback, "always"),
     (Guard::RegistryLogin, "an image needs your `docker login`: `disco secret set registry/HOST`"),
     (Guard::FilesOverwritten, "your files replace a service's own: `--overwrite`; a commit warns"),
@@ -109,10 +107,6 @@ fn provoke(guard: Guard, command: Command, caller: Caller) -> Option<Concern> {
         Guard::VariableCleared => draft.modules.variables.emptied.extend(["KEY".to_owned()]),
         Guard::PublicPort => plan.opened_ports.push("port 5432".into()),
         Guard::UnseenVersion => plan.unseen_version_warning = Some("version 5".into()),
-        Guard::TagMoved => plan.reply.moved_tags = [("wiki".into(), "wiki:1".into())].into(),
-        Guard::DatabaseTagMoved => {
-            plan.reply.moved_tags = [("db".into(), "postgres:17".into())].into()
-        }
         Guard::NodeBuild => plan.awaits_build = true,
         Guard::RegistryLogin => return guards::login("ghcr.io", "me", &intent),
         Guard::FilesOverwritten => return guards::overwritten_files(&intent),
@@ -137,7 +131,6 @@ fn provoke(guard: Guard, command: Command, caller: Caller) -> Option<Concern> {
         Command::Restore => guards::restore(&["db".into()], true),
         _ => review(&plan, &draft, &intent),
     };
-    concerns.extend(guards::moved_tags(&plan, &intent).into_iter().map(|(_, concern)| concern));
     concerns.into_iter().find(|concern| concern.guard == guard)
 }
 

@@ -629,6 +629,8 @@ fn service(
         condition,
         ties,
         first_check_delay_ms,
+        keeps_image,
+        rolled_back_image,
         devices: _,
     } = view;
     // A tie is something, such as a volume, that restricts the service to certain nodes.
@@ -719,6 +721,8 @@ fn service(
         devices: None,
         ties: ties.collect(),
         first_check_delay_ms,
+        keeps_image,
+        rolled_back_digest: rolled_back_image.map(|digest| digest.to_string()).unwrap_or_default(),
         roll_problem,
         unplaced,
         // Whether `disco stop` is in effect. `Starting` means that the user has started the service
@@ -895,7 +899,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
         warnings,
         output,
         registry_without_login,
-        moved_tags,
+        held_images,
         unchecked_images,
         reused_volumes,
         local_images,
@@ -933,7 +937,8 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
         // `None` until the cluster's upgrade to a release with the respective feature is finished.
         knows_compose: true,
         same_as_version,
-        moved_tags: moved_tags.into_iter().collect(),
+        moved_tags: Default::default(),
+        held_images: held_images.into_iter().collect(),
         unchecked_images,
         reused_volumes: reused_volumes
             .into_iter()

@@ -292,6 +292,9 @@ pub(crate) const FOLDER_OWNERS: u32 = 14;
 pub(crate) const DEPLOY_RECORDS: u32 = 14;
 /// The events of a volume say which data goes into the trash, comes from it, or is deleted.
 pub(crate) const TRASH_EVENTS: u32 = 14;
+/// The digest of a tag is remembered for every service, and follows the services with data. The
+/// images that rollbacks have replaced are recorded.
+pub(crate) const HELD_IMAGES: u32 = 15;
 /// Hooks, health checks, headers and labels can have secrets.
 pub(crate) const SECRETS_IN_ALL_FIELDS: u32 = 14;
 /// Devices, and what global services have gained with them: volumes, and updates that stop first.

@@ -8,6 +8,7 @@ pub mod disk_order;
 mod first_start;
 pub mod formation;
 mod health;
+pub mod held_images;
 mod lease;
 pub mod levels;
 pub mod load_shedding;

@@ -22,8 +22,8 @@ pub const MODULE: &str = ".scope";
 
 pub const ALL_IMAGES: &str = "*";
 
-/// When an apply asks a registry for a tag. Without a policy, the apply always asks, and keeps the
-/// current image if there is no answer.
+/// When an apply asks a registry for a tag. Without a policy, the apply asks unless a service with
+/// data holds the tag, and keeps the current image if there is no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PullPolicy {
     /// The apply always asks, and needs an answer.
@@ -61,6 +61,10 @@ pub struct VersionScope {
     pub keeps_containers: bool,
     /// The pull policies by the name of an image, or for all images under [`ALL_IMAGES`].
     pub pull_policies: BTreeMap<String, PullPolicy>,
+    /// The images whose entry in `pull_policies` is not from a Compose file, but added by `disco`.
+    pub implied_policies: BTreeSet<String>,
+    /// The services with `pull_policy: always`. Their data does not hold their tag.
+    pub always_pulled: BTreeSet<String>,
     /// The image that a service runs in place of its `build`, if a registry has it.
     pub registry_images: BTreeMap<String, String>,
     /// The networks that belong to the cluster.
@@ -151,6 +155,8 @@ impl VersionScope {
                 "pull-missing" => _ = scope.pull_policies.insert(rest.into(), PullPolicy::Missing),
                 "pull-always" => _ = scope.pull_policies.insert(rest.into(), PullPolicy::Always),
                 "pull-never" => _ = scope.pull_policies.insert(rest.into(), PullPolicy::Never),
+                "implied-policy" => _ = scope.implied_policies.insert(rest.to_owned()),
+                "always-pulled" => _ = scope.always_pulled.insert(rest.to_owned()),
 
                 // A service, and the image from a registry that it runs instead of a built one.
                 "published" => scope.registry_images.extend(pair()),
@@ -174,6 +180,8 @@ impl VersionScope {
             // Services to keep even if the script does not declare them.
             ("stay", &self.kept_if_undeclared),
             ("remove", &self.removed),
+            ("implied-policy", &self.implied_policies),
+            ("always-pulled", &self.always_pulled),
             ("network", &self.networks),
             ("volume", &self.volumes),
             ("external", &self.external_volumes),
@@ -242,6 +250,22 @@ impl VersionScope {
     /// Returns the pull policy for `image`. A policy for all images overrides the image's own.
     pub fn pull_policy(&self, image: &str) -> Option<PullPolicy> {
         self.pull_policies.get(ALL_IMAGES).or(self.pull_policies.get(image)).copied()
+    }
+
+    /// Returns the policy that the Compose files give `image`, from the `text` of a scope. The
+    /// status needs it for every service, so this does not parse the rest.
+    pub fn written_policy(text: &str, image: &str) -> Option<PullPolicy> {
+        let lines = text.lines().take_while(|line| !line.starts_with("describe "));
+        let mut policy = None;
+        for keyword in lines.filter_map(|line| line.strip_suffix(image)) {
+            match keyword {
+                "implied-policy " => return None,
+                "pull-missing " => policy = Some(PullPolicy::Missing),
+                "pull-never " => policy = Some(PullPolicy::Never),
+                _ => {}
+            }
+        }
+        policy
     }
 
     /// Returns whether a deployed service that is missing from the new declaration stays as it is,
@@ -339,6 +363,8 @@ mod tests {
             keeps_containers: true,
             pull_policies: [("a:1".into(), PullPolicy::Missing), ("b".into(), PullPolicy::Never)]
                 .into(),
+            implied_policies: one("b"),
+            always_pulled: one("web"),
             registry_images: [("web".into(), "a:1".into())].into(),
             networks,
             volumes,
@@ -348,6 +374,9 @@ mod tests {
             resets_options: true,
             descriptions,
         };
+        let written =
+            ["a:1", "b", "1"].map(|it| VersionScope::written_policy(&scope.serialize(), it));
+        assert_eq!(written, [Some(PullPolicy::Missing), None, None]);
         let set = ModuleSet {
             files: [(MODULE.to_owned(), scope.serialize() + "newer words\n")].into(),
             ..ModuleSet::default()

@@ -222,6 +222,10 @@ pub struct ScriptRecord {
     /// or after the services with these tags were removed. Oldest first (feature level 10).
     #[n(24)]
     pub remembered_tags: Option<Vec<(String, Digest)>>,
+    /// For each tag, the image that the last rollback has replaced, until a service gets that image
+    /// again. Oldest first (feature level 15).
+    #[n(35)]
+    pub rolled_back_images: Option<Vec<(String, Digest)>>,
     /// The progress of the script's hooks (feature level 11).
     #[n(18)]
     pub hooks: Option<HookRecords>,
@@ -627,6 +631,22 @@ pub struct KnownImages {
     pub folder_names: FolderNames,
     /// See `ScriptRecord::local_volumes`.
     pub local_volumes: Option<LocalVolumes>,
+    /// The images of the deployed services, by the services' names in the project.
+    pub services: BTreeMap<String, DeployedImage>,
+    /// The removed services whose volumes still exist, by their names in the project. The value is
+    /// the `ServiceSpec::image_fingerprint` with which each has last written to a volume.
+    pub removed_writers: BTreeMap<String, u64>,
+    /// The registries for which the project has a stored login.
+    pub logins: BTreeSet<String>,
+}
+
+/// The image of a deployed service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeployedImage {
+    pub name: String,
+    pub digest: Digest,
+    /// Whether the service writes to a mount that outlives its container.
+    pub has_data: bool,
 }
 
 impl KnownImages {
@@ -672,8 +692,8 @@ pub struct ScriptReport {
     pub builds: BTreeMap<String, String>,
     /// The declared services that the version does not concern, by their names in the project.
     pub left_out: BTreeSet<String>,
-    /// See `ApplyPlan::moved_tags`.
-    pub moved_tags: BTreeMap<String, String>,
+    /// See `ApplyPlan::held_images`.
+    pub held_images: BTreeMap<String, String>,
     /// See `ApplyPlan::unchecked_images`.
     pub unchecked_images: Vec<String>,
     pub registrations: Vec<HookRegistration>,

@@ -4,12 +4,14 @@
 //!
 //! A tag like `nginx:1` can move at any time, so earlier results are passed in as `KnownImages`.
 //! The digests that a *plan* (the preview of a deployment) showed are *pinned*: the deployment uses
-//! exactly those. When a deployed script runs again, it reuses its previous digests.
+//! exactly those. When a deployed script runs again, it reuses its previous digests. The logic's
+//! `HeldImages` says which tags are not looked up, because services with data have them.
 
 use crate::drivers::{
     images::{Images, RegistryLogin, ResolveError, TagQuery},
     inbox::ReplicaHandle,
 };
+use disco_core::logic::held_images::HeldImages;
 use disco_model::{
     base::digest::Digest,
     projects::{
@@ -41,6 +43,7 @@ pub(super) struct Registries<'a> {
     /// cluster lacks images and files that `disco apply` would upload.
     pub is_plan: bool,
     pub scope: &'a VersionScope,
+    pub held: HeldImages,
     /// Set to a registry's host if a lookup there has failed and the project has no login that it
     /// accepts, so that the client can supply one.
     pub without_login: std::sync::OnceLock<String>,
@@ -49,8 +52,8 @@ pub(super) struct Registries<'a> {
 /// What a plan says about the images.
 pub(super) struct Findings {
     pub warnings: Vec<String>,
-    /// The stateful services whose tag now points to another image, each with that tag.
-    pub moved_tags: BTreeMap<String, String>,
+    /// See `ApplyPlan::held_images`.
+    pub held_images: BTreeMap<String, String>,
     /// The image names that keep their digest because the lookup has failed.
     pub unchecked_images: Vec<String>,
 }
@@ -76,7 +79,7 @@ impl Registries<'_> {
         if was_used_before || known.pushed.contains_key(&full_name(name)) {
             return Ok(true);
         }
-        if self.scope.pull_policy(name) == Some(PullPolicy::Never) {
+        if self.scope.pull_policy(name) == Some(PullPolicy::Never) || self.held.keeps_build(name) {
             return Ok(false);
         }
         match self.resolve(image).await {
@@ -95,16 +98,18 @@ impl Registries<'_> {
     /// - the previous digest, if `known.keeps_digests` forbids updates, as when a new leader reruns
     ///   the script;
     /// - the digest that the plan has pinned, or that of an image pushed to the cluster;
-    /// - an earlier digest, if the pull policy or the apply says not to look for newer images.
+    /// - an earlier digest, if the pull policy or the apply says not to look for newer images, or
+    ///   if a service with data holds the tag.
     fn decided_digest(&self, name: &str, known: &KnownImages) -> Option<Digest> {
         let previous = known.by_name.get(name).copied();
         let frozen = if known.keeps_digests { previous } else { None };
+        let held = self.held.digest(name);
         let reused = match self.scope.pull_policy(name) {
             _ if owner(name).is_some() || name == BUILDER => None,
             Some(PullPolicy::Always) => None,
             Some(PullPolicy::Missing | PullPolicy::Never) => known.last(name),
-            None if self.scope.keeps_images => previous.or(known.last(name)),
-            None => None,
+            None if self.scope.keeps_images => previous.or(known.last(name)).or(held),
+            None => held,
         };
         let pinned_or_pushed = known.pinned.get(name).or(known.pushed.get(&full_name(name)));
         frozen.or(pinned_or_pushed.copied()).or(reused)
@@ -226,8 +231,6 @@ impl Registries<'_> {
 /// digests of their images and of their mounted local files (from the folder of cluster.js), the
 /// port of a public service that declares none, and the volumes that the images need.
 ///
-/// Returns the warnings, and the stateful services whose tag now points to another image.
-///
 /// # Errors
 /// The cluster does not have a file or an image, or a registry does not know the image. The error
 /// is a message for the user.
@@ -246,7 +249,6 @@ pub(super) async fn resolve<'a>(
         known,
         answers,
         warnings: Vec::new(),
-        moved_names: Vec::new(),
         unchecked_images: Vec::new(),
         digests_by_name: BTreeMap::new(),
         volume_paths: BTreeMap::new(),
@@ -277,10 +279,12 @@ pub(super) async fn resolve<'a>(
         check_files_uploaded(&services)?;
     }
 
-    // `moved_names` are the image names that now resolve to another digest than before.
-    let moved_tags = stateful_services_using(&services, &resolver.moved_names);
-    let Resolver { warnings, unchecked_images, .. } = resolver;
-    Ok(Findings { warnings, moved_tags, unchecked_images })
+    let Resolver { warnings, unchecked_images, digests_by_name, .. } = resolver;
+    let held_images = digests_by_name.into_keys().filter_map(|name| {
+        let holder = registries.held.holder_to_report(&name, known, registries.scope)?;
+        Some((name, holder.to_owned()))
+    });
+    Ok(Findings { warnings, held_images: held_images.collect(), unchecked_images })
 }
 
 /// Checks that the cluster has all local files that the services mount.
@@ -297,23 +301,6 @@ fn check_files_uploaded(services: &[(&String, &mut ServiceSpec)]) -> Result<(), 
     Ok(())
 }
 
-/// Returns the stateful services whose image is among `image_names`, each with its image's name.
-fn stateful_services_using(
-    services: &[(&String, &mut ServiceSpec)],
-    image_names: &[String],
-) -> BTreeMap<String, String> {
-    let mut found = BTreeMap::new();
-    for (service, spec) in services {
-        let Some(container) = &spec.container else { continue };
-        let is_stateful =
-            container.mounts.iter().any(|mount| !mount.read_only && mount.tmpfs.is_none());
-        if is_stateful && image_names.contains(&container.image.name) {
-            found.insert((*service).clone(), container.image.name.clone());
-        }
-    }
-    found
-}
-
 /// Returns whether the client builds or uploads this image, so that no registry has it.
 fn is_uploaded(name: &str) -> bool {
     owner(name).is_some() || name == BUILDER
@@ -326,8 +313,6 @@ struct Resolver<'a> {
     /// The registries' answers, which were fetched in advance.
     answers: Answers,
     warnings: Vec<String>,
-    /// The image names that now stand for another image than before.
-    moved_names: Vec<String>,
     /// See [`Findings::unchecked_images`].
     unchecked_images: Vec<String>,
     /// The digests chosen so far, so that services with the same image name get the same image.
@@ -388,15 +373,7 @@ impl Resolver<'_> {
         // The deployment's first plan checks whether the image is available. Later runs repeat its
         // choice.
         match registries.takes_published(&published, known).await {
-            Ok(true) => {
-                // The service ran the built image so far, and has never used the published one.
-                // Record that its image changes, just as for a tag that has moved.
-                let built = registries.project.image_name(&image.name);
-                if known.by_name.contains_key(&built) && known.last(name).is_none() {
-                    self.moved_names.push(name.clone());
-                }
-                *image = published;
-            }
+            Ok(true) => *image = published,
             Ok(false) => {}
             Err(reason) => self.warnings.push(format!(
                 "service `{service}` is built, because {name} cannot be pulled: {reason}"
@@ -423,7 +400,7 @@ impl Resolver<'_> {
         };
 
         // A digest that makes a lookup unnecessary: it was chosen for another service in this run,
-        // pinned by the plan, pushed by a user, or kept because of the pull policy.
+        // pinned by the plan, pushed by a user, held, or kept because of the pull policy.
         let settled =
             self.digests_by_name.get(name).copied().or(registries.decided_digest(name, known));
         let digest = match settled {
@@ -452,15 +429,6 @@ impl Resolver<'_> {
             None => self.digest_from_registry(service, name, image, previous).await?,
         };
 
-        // Note a registry's tag that now points to another image than the one that the project last
-        // used (`known.last`). An image from `disco image push` has no registry tag.
-        let is_pushed = known.pushed.contains_key(&full_name(name));
-        if !is_pushed
-            && previous != Some(digest)
-            && known.last(name).is_some_and(|last| last != digest)
-        {
-            self.moved_names.push(name.to_owned());
-        }
         self.digests_by_name.insert(name.to_owned(), digest);
         Ok(Some(digest))
     }

@@ -11,6 +11,7 @@ mod script_log;
 
 use crate::drivers::{images::Images, inbox::ReplicaHandle};
 use async_channel::{Receiver, Sender};
+use disco_core::logic::held_images::HeldImages;
 use disco_model::{
     base::ids::{ClusterId, NodeId},
     io::Input,
@@ -542,6 +543,7 @@ impl LaneWorker {
 
         // An apply may be limited to some of the services.
         let scope = call.modules.scope();
+        let held = HeldImages::decide(&call.project, &call.images, &scope, &declaration.services);
         report.left_out = scope.retain_selected(&mut declaration.services);
         self.check_cloud_disks(&declaration).map_err(Invalid)?;
         // Replace the backup target `to: "s3"` with the cluster's own bucket.
@@ -565,6 +567,7 @@ impl LaneWorker {
             project: &call.project,
             is_plan,
             scope: &scope,
+            held,
             // If an image lookup fails and its registry has no login, `resolve` stores the registry
             // here.
             without_login: Default::default(),
@@ -582,7 +585,7 @@ impl LaneWorker {
             _ => Invalid(reason),
         })?;
         report.warnings.extend(findings.warnings);
-        report.moved_tags = findings.moved_tags;
+        report.held_images = findings.held_images;
         report.unchecked_images = findings.unchecked_images;
 
         if is_plan {

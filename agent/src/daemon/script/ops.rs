@@ -19,6 +19,7 @@ use crate::{
         inbox::ReplicaHandle,
     },
 };
+use disco_core::logic::held_images::HeldImages;
 use disco_model::{
     base::{
         ids::{NodeId, RequestId},
@@ -392,12 +393,15 @@ impl ScriptFunctions {
         let mut spec = Box::new(read_service(&name, declaration)?);
         // Resolve the image to a digest, as a real deployment of this one service would.
         // `Registries` looks up images with the project's registry logins.
+        let scope = Default::default();
+        let held = HeldImages::decide(&self.project, &self.known_images, &scope, [(&name, &*spec)]);
         let registries = Registries {
             images: &self.images,
             replica: &self.replica,
             project: &self.project,
             is_plan: false,
-            scope: &Default::default(),
+            scope: &scope,
+            held,
             without_login: Default::default(),
         };
         let services = [(&name, &mut *spec)].into_iter();

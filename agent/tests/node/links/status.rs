@@ -143,6 +143,8 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         services: vec![ServiceView {
             ties: vec![],
             first_check_delay_ms: 0,
+            keeps_image: false,
+            rolled_back_image: None,
             is_on_devices: false,
             devices: None,
             record,

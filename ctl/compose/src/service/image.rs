@@ -19,6 +19,8 @@ pub struct ServiceImage {
     pub policy: Option<PullPolicy>,
     /// Whether `pull_policy` prefers a registry's image to the build.
     pub prefers_registry_image: bool,
+    /// Whether `pull_policy` is `always`, or counts as that.
+    pub is_always_pulled: bool,
     /// Whether `pull_policy` is `build`.
     pub is_always_built: bool,
 }
@@ -66,6 +68,7 @@ fn summary(service: &Service, name: Option<String>) -> Result<ServiceImage, Stri
         service: full_name(service.shared.stack, service.name),
         build: if has_own_build { service.options.get("build").cloned() } else { None },
         prefers_registry_image: prefers_registry && name.is_some(),
+        is_always_pulled: prefers_registry && policy.is_none(),
         // `pull_policy: build` rebuilds the image even if it exists.
         is_always_built: service
             .get("pull_policy")
@@ -89,8 +92,8 @@ pub(crate) fn of_inactive(
 
 /// What a `pull_policy` means for Disco.
 struct Pulling {
-    /// Restricts pulling. Without a restriction, each deploy asks the registry for the tag, and
-    /// keeps the current image if there is no answer.
+    /// Restricts pulling. Without a restriction, the cluster decides whether a deploy asks the
+    /// registry for the tag.
     policy: Option<PullPolicy>,
     /// Whether a registry's image is preferred to a build.
     prefers_registry: bool,

@@ -188,7 +188,8 @@ tasks are not restarted.",
         flags: [all = switch("all", "all services of the project"), wait = NO_WAIT],
         summary: "run the newest version of a service's image",
         about: "From time to time, a tag like `nginx:1` is updated to a newer image. This command replaces the tasks of SERVICE if its
-image has a newer version, and changes nothing else. `disco apply` does the same for all services.",
+image has a newer version, and changes nothing else. --all skips the images with `pull_policy: missing`, and those that
+were rolled back.",
         parse: if name.is_some() == all {
             Err(Failure::error("`disco service update` needs the name of a service, or --all"))
         } else {

@@ -148,7 +148,8 @@ async fn update(
     // Save the managers' current addresses, and renew our certificate if that is due.
     session.remember(&status).await;
 
-    let names = match name {
+    let is_all = name.is_none();
+    let services = match name {
         Some(name) => {
             let service = find(&status.services, &session.service_name(&name).await?)?;
             if service.image_name.is_empty() {
@@ -157,7 +158,7 @@ async fn update(
                     .because("it runs a program that is installed on the nodes")
                     .hint("`disco service restart` starts the program again"));
             }
-            vec![service.name.clone()]
+            vec![service]
         }
         None => {
             let with_image = status
@@ -165,19 +166,17 @@ async fn update(
                 .iter()
                 .filter(|service| project.owns(&service.name) && !service.image_name.is_empty());
             // Skip the temporary services of one-off runs, such as `disco run` creates.
-            let is_one_off = |name: &str| service_of_one_off(name).is_some();
-            with_image
-                .map(|service| service.name.clone())
-                .filter(|name| !is_one_off(name))
-                .collect()
+            with_image.filter(|service| service_of_one_off(&service.name).is_none()).collect()
         }
     };
 
     // An update starts new containers. Refuse it if another program writes to one of their bind
     // mounts. Also refuse it if the stack was moved between Docker and the cluster, and Docker has
     // the newer data.
+    let updatable = services.iter().filter(|service| !(is_all && service.keeps_image));
+    let names = Vec::from_iter(updatable.map(|service| service.name.clone()));
     neighbours::check_services(&mut session.client, &session.context, &status, &names).await?;
-    update::run(session, names, wait).await
+    update::run(session, &status, &services, is_all, wait).await
 }
 
 /// Runs `disco service accept`. The cluster normally expects new tasks of a service to listen on

@@ -48,6 +48,9 @@ impl Modules {
                 }
                 scope.registry_images.insert(image.service.clone(), name.clone());
             }
+            if image.is_always_pulled {
+                scope.always_pulled.insert(image.service.clone());
+            }
             // If several services use this image, the policy that pulls least wins. The order is
             // `Always < Missing < Never`.
             if let Some(policy) = image.policy {

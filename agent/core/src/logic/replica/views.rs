@@ -489,6 +489,8 @@ fn services<'a>(state: &'a State) -> Vec<ServiceView> {
         // What restricts the service to certain nodes, such as a volume or a mounted socket.
         ties: state.ties(&record.name, record.spec()),
         first_check_delay_ms: state.first_check_delay_ms(record),
+        keeps_image: state.policy_keeps_image(record),
+        rolled_back_image: state.rolled_back_image(record),
         tasks: state.tasks_of(&record.name).cloned().collect(),
         unplaced: Vec::new(),
     };

@@ -43,6 +43,7 @@ pub use network::address_book::AddressBook;
 pub(super) use network::revisions::Revisions;
 pub use projects::compose_secrets::SecretChanges;
 pub(crate) use projects::environments::{ProductionOf, project_in_message};
+pub(super) use projects::kept_tags::has_data;
 pub use projects::{
     records::ProjectRecord,
     script::digest,

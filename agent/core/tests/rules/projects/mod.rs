@@ -5,6 +5,7 @@ pub mod deploy_operations;
 pub mod deploy_permissions;
 pub mod deploys;
 pub mod environments;
+mod held_images;
 mod hooks;
 mod isolation;
 mod options;

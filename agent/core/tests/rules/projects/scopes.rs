@@ -26,7 +26,7 @@ use disco_model::{
 
 const FIRST: ProjectName = ProjectName::FIRST;
 
-fn change(cluster: &mut Cluster, project: &ProjectName, change: ProjectChange) {
+pub(super) fn change(cluster: &mut Cluster, project: &ProjectName, change: ProjectChange) {
     assert_eq!(cluster.apply(Command::within(project.clone(), change)), CommandOutcome::Done);
 }
 
@@ -53,7 +53,7 @@ fn load(cluster: &mut Cluster, project: &ProjectName, services: &[(&str, Service
     cluster.settle();
 }
 
-fn apply(
+pub(super) fn apply(
     cluster: &mut Cluster,
     project: &ProjectName,
     scope: &str,

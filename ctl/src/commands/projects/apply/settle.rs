@@ -27,14 +27,14 @@ use crate::{
         origin::Origin,
     },
     provider::{self, host_changes::ListedHosts},
-    review::{Caller, Command, Intent, Level, Plan, guards, question, review},
+    review::{Caller, Command, Intent, Level, Plan, question, review},
     terminal::{
         message::{ErrorCode, Failure, FailureContext as _},
         out::Out,
     },
 };
 use disco_model::{
-    projects::{project::ProjectName, scope::PullPolicy, variables::StoredVariables},
+    projects::{project::ProjectName, variables::StoredVariables},
     refusal::RefusalReason,
     services::container::OverwriteConsent,
 };
@@ -103,8 +103,8 @@ impl Planner {
     /// Builds a plan, shows it, and asks for any confirmation that it needs. Returns `None` if the
     /// user declines.
     ///
-    /// This may take several rounds, because an answer can change the plan: the user may keep an
-    /// older image, or allow a build on a node.
+    /// This may take several rounds, because an answer can change the plan: the user may allow a
+    /// build on a node.
     ///
     /// # Errors
     /// Planning fails, a safety check refuses the plan, or somebody changes the project meanwhile.
@@ -137,16 +137,6 @@ impl Planner {
             // Run the safety checks. If one forbids the plan, fail before asking anything.
             let concerns = review(&plan, &self.draft, &self.intent);
             self.consent.check_not_refused(&concerns)?;
-
-            // If the user declines a tag's newer image, plan again with the current image.
-            if self.user_declines_newer_image(session.out, &plan).await? {
-                // Unless a build still waits for the user's consent, this round has built all
-                // images, and the next round need not build them again.
-                if !plan.awaits_build {
-                    self.intent.skips_builds = true;
-                }
-                continue;
-            }
 
             self.say_if_plan_is_empty(session.out, &plan);
             let prompt = question(&plan, &self.draft, &self.intent);
@@ -216,30 +206,8 @@ impl Planner {
         self.add_client_findings(session, &mut plan).await;
 
         let concerns = review(&plan, &self.draft, &self.intent);
-        let is_harmless = concerns.iter().all(|concern| concern.level == Level::Note)
-            && guards::moved_tags(&plan, &self.intent).is_empty();
+        let is_harmless = concerns.iter().all(|concern| concern.level == Level::Note);
         Ok(is_harmless.then_some(Settled { planner: self, plan }))
-    }
-
-    /// Asks the user, for each image tag that now points to a newer image, whether to update to it.
-    ///
-    /// Returns true as soon as the user declines one, and the caller must then plan again. The
-    /// policy `Never` keeps that tag's current image for this deploy. The message tells the user
-    /// which Compose setting keeps it for later deploys too.
-    async fn user_declines_newer_image(&mut self, out: Out, plan: &Plan) -> Result<bool, Failure> {
-        for (tag, update_question) in guards::moved_tags(plan, &self.intent) {
-            let policies = &mut self.draft.scope.pull_policies;
-            let is_pinned = policies.get(&tag) == Some(&PullPolicy::Never);
-            if !is_pinned && !self.consent.accepts(&update_question).await? {
-                out.say(
-                    "keeping the current image; with `pull_policy: missing`, only `disco pull` \
-                     updates it",
-                );
-                policies.insert(tag, PullPolicy::Never);
-                return Ok(true);
-            }
-        }
-        Ok(false)
     }
 
     /// Fails with a stale-plan error if the project's version, services or stored variables have

@@ -44,8 +44,6 @@ pub struct WaitOptions {
     /// Whether failed services that this apply leaves unchanged get one more attempt.
     pub retries: bool,
     pub deadline: Deadline,
-    /// Whether the command does something that its plan does not list, such as starting a service.
-    pub has_other_work: bool,
 }
 
 impl Sent {
@@ -89,9 +87,7 @@ impl Sent {
         if intent.is_step {
             return Ok(());
         }
-        if !options.has_other_work {
-            self.check_images_were_looked_up()?;
-        }
+        self.check_images_were_looked_up()?;
         if session.out.json {
             let changes = Vec::from_iter(self.plan().shown().iter().map(json::planned));
             return session
@@ -107,8 +103,9 @@ impl Sent {
         Ok(())
     }
 
-    /// Fails if the plan changes nothing, and an image could not be looked up. A newer image is then
-    /// all that the command could have deployed, so it must not report success.
+    /// Fails if an apply changes nothing, and an image could not be looked up. A newer image is then
+    /// all that it could have deployed, so it must not report success. `up` only promises that the
+    /// services run.
     ///
     /// A deploy from git never fails for this. Many commits change no service, and the cluster
     /// would roll such a commit back and report a problem.
@@ -117,7 +114,7 @@ impl Sent {
         let intent = self.planner().intent;
         if reply.unchecked_images.is_empty()
             || !lines.is_empty()
-            || !matches!(intent.command, Command::Apply | Command::Up)
+            || intent.command != Command::Apply
             || intent.caller == Caller::Commit
         {
             return Ok(());

@@ -44,10 +44,9 @@ pub fn follow_flags(
     let policy = match args.pull {
         None => return,
         Some(Pull::Always) => {
-            // `--pull always` overrides the `pull_policy` of every image, so replace the whole map.
             // Unlike Compose, Disco does not pull the image of a service that it builds, so warn
             // about those services.
-            draft.scope.pull_policies = [(ALL_IMAGES.into(), PullPolicy::Always)].into();
+            draft.scope.pull_policies.insert(ALL_IMAGES.into(), PullPolicy::Always);
             return warn_of_builds(draft, out);
         }
         Some(Pull::Missing) => PullPolicy::Missing,

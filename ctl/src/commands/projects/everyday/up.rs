@@ -90,7 +90,6 @@ pub async fn run(
     let project = session.project()?;
     let intent = Intent {
         skips_builds: args.no_build,
-        has_pull_flag: args.pull.is_some(),
         removes_orphans: args.removes_orphans,
         has_file_flag: !global.compose.files.is_empty() || !args.files.first.is_empty(),
         ..Intent::new(Command::Up, Caller::detect(args.yes))
@@ -284,8 +283,6 @@ async fn start(
         !selected.contains(&service.name) || matches!(service.condition(), Condition::Ready)
     };
     let starts_services = !recreated.is_empty() || !before.services.iter().all(was_ready);
-    wait_options.has_other_work =
-        starts_services || wait_options.skips || args.watches || follows_logs(args, session.out);
     sent.wait(session, &mut wait_options).await?;
 
     // The skipped wait would have retried unchanged services that had failed, so do that here.

@@ -32,6 +32,9 @@ impl State {
         if turns_on(levels::STACK_FAILOVER) {
             self.date_older_jobs();
         }
+        if turns_on(levels::HELD_IMAGES) {
+            self.forget_unreliable_tags();
+        }
         if turns_on(levels::FAILOVER_RESTARTS) {
             self.date_older_deploys();
         }

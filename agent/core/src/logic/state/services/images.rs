@@ -5,7 +5,7 @@
 //! `disco service update`. If a user pushes a newer image under the same name, the managers keep
 //! the older one for as long as a service may need it.
 
-use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
+use crate::logic::state::{State, apply::CommandOutcome, events::bounded, has_data};
 use disco_model::{
     base::{
         digest::Digest,
@@ -16,6 +16,7 @@ use disco_model::{
     projects::{
         builds::{Architectures, BUILDER},
         project::ProjectName,
+        script::DeployedImage,
     },
     services::{
         container::{ContainerSpec, Image, ImageVolumes},
@@ -199,16 +200,21 @@ impl State {
 
 /// Not frozen: replaying the log never calls these methods.
 impl State {
-    /// The name and digest of each image that a project's services currently use.
+    /// See `KnownImages::services`.
     pub(crate) fn images_of_services(
         &self,
         project: &ProjectName,
-    ) -> impl Iterator<Item = (String, Digest)> {
-        let services = self.services.values().filter(|service| project.owns(&service.name));
+    ) -> BTreeMap<String, DeployedImage> {
         // A task of `disco run` may have a newer image than its service.
-        let services = services.filter(|service| service_of_one_off(&service.name).is_none());
-        let images = services.filter_map(|service| Some(&service.spec().container.as_ref()?.image));
-        images.filter_map(|image| Some((image.name.clone(), image.digest?)))
+        let services =
+            self.services_of(project).filter(|it| service_of_one_off(&it.name).is_none());
+        let images = services.filter_map(|service| {
+            let Image { name, digest } = &service.spec().container.as_ref()?.image;
+            let has_data = has_data(service.spec());
+            let image = DeployedImage { name: name.clone(), digest: (*digest)?, has_data };
+            Some((project.short_name(&service.name).into_owned(), image))
+        });
+        images.collect()
     }
 
     /// Returns the first port of each Compose service of the project, by the service's name within

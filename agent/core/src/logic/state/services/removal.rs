@@ -8,6 +8,7 @@ use crate::logic::{
 };
 use disco_model::{
     base::cow_arc::CowArc,
+    event::UpdateKind,
     services::{
         service::ServiceSpec,
         task::{RemovedTask, TaskNumber, TaskRecord},
@@ -39,7 +40,7 @@ impl State {
             // Remember the digest of the image's tag, which may be known only through this service.
             let tag = self.registry_image_of(name);
             self.services.remove(name);
-            self.update_remembered_tags(name, tag);
+            self.update_remembered_tags(name, tag, UpdateKind::Deploy);
 
             for task in self.tasks.values_mut().filter(|task| task.service == *name) {
                 task.should_run = false;

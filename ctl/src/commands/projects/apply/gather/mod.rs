@@ -5,6 +5,7 @@
 //! needs for that, and adds what only the nodes, the cloud provider or the user's machine know.
 
 pub(super) mod anonymous_volumes;
+mod moved_tags;
 mod refusal;
 
 use super::{origin, reads, undeclared};
@@ -363,6 +364,11 @@ impl Planner {
                 self.last_script_output.clone_from(&reply.output);
             }
 
+            let is_rollback = self.intent.command == Command::Rollback;
+            if !is_rollback && moved_tags::hold(&mut self.draft, &reply, session.out) {
+                continue;
+            }
+
             // Offer each missing login only once, and plan again only if it was stored.
             let registry = &reply.registry_without_login;
             let should_offer = !registry.is_empty() && offered_registries.insert(registry.clone());
@@ -476,7 +482,7 @@ fn add_provider_changes(session: &ClusterSession, plan: &mut Plan) {
 }
 
 /// Decides whether images may be built, and whether the user must agree before a node builds one.
-/// That can need consent because a node runs the build as root.
+/// That needs consent only if the node would run the build as root.
 fn build_policy(intent: &Intent, consent: &Consent, context: &Context) -> BuildPolicy {
     if intent.skips_builds {
         return BuildPolicy::Never;

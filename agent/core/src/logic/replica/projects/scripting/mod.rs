@@ -479,7 +479,7 @@ fn script_call(
 /// the same answers, even if the tag has moved. So it is given the earlier ones.
 ///
 /// For a new script, the executor looks a tag up in `pinned`, and then in `pushed`. Failing that,
-/// the pull policy decides between an earlier digest and asking the registry.
+/// the pull policy and `HeldImages` decide between an earlier digest and asking the registry.
 fn known_images(project: &ProjectName, modules: &ModuleSet, state: &State) -> KnownImages {
     let script = state.script_of(project);
 
@@ -487,11 +487,17 @@ fn known_images(project: &ProjectName, modules: &ModuleSet, state: &State) -> Kn
     let is_deployed = script.is_some_and(|script| script.applied == modules.version);
     // Start with the digests that the project's last deployment has used.
     let mut digests = script.and_then(|script| script.images.clone()).unwrap_or_default();
+    let services = state.images_of_services(project);
+    let remembered_tags = state.reliable_tags(project);
     if !is_deployed {
-        // For a new script, image tags are resolved again at their registries. If a registry does
-        // not answer, a service keeps its current image, which `disco service update` may have
-        // chosen.
-        digests.extend(state.images_of_services(project));
+        // A service that keeps its image keeps the last one that it has run, also before a `disco
+        // down`. `disco service update` may have chosen that.
+        for (name, digest) in &mut digests {
+            *digest = remembered_tags.get(name).copied().unwrap_or(*digest);
+        }
+        // If the services of a tag differ, those with data decide.
+        let with_data = services.values().filter(|image| image.has_data);
+        digests.extend(services.values().chain(with_data).map(|it| (it.name.clone(), it.digest)));
     }
 
     // Version 0 marks a script that only runs for `disco plan`.
@@ -504,7 +510,7 @@ fn known_images(project: &ProjectName, modules: &ModuleSet, state: &State) -> Kn
     KnownImages {
         by_name: digests,
         // The digests of tags that no service uses at the moment, for example after `disco pull`.
-        remembered_tags: state.kept_tags(project),
+        remembered_tags,
         // The digests that `disco plan` showed for this version, which its deployment must use.
         pinned: modules.images.clone().unwrap_or_default(),
         // A script that is already deployed must keep the digests in `by_name`.
@@ -520,6 +526,9 @@ fn known_images(project: &ProjectName, modules: &ModuleSet, state: &State) -> Kn
         missing: state.missing_image_names(),
         // Images that users have uploaded to the cluster, for which no registry is asked.
         pushed: pushed.collect(),
+        services,
+        removed_writers: state.removed_writers(project),
+        logins: state.registries_with_login(project),
     }
 }
 

@@ -591,7 +591,7 @@ impl Replica {
             local_images,
             chosen,
             builds: report.builds,
-            moved_tags: report.moved_tags,
+            held_images: report.held_images,
             unchecked_images: report.unchecked_images,
             reused_volumes: plan::reused_volumes(state, &declared),
             local_files,

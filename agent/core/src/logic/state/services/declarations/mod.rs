@@ -224,6 +224,7 @@ impl State {
         spec: ServiceSpec,
     ) {
         let previous_image_tag = self.registry_image_of(&name);
+        let previous_image = self.image_of(&name);
         match self.services.get(&name) {
             Some(existing) if *existing.spec() == spec => {}
             existing => {
@@ -238,7 +239,8 @@ impl State {
                 self.update_event(kind, &name, &text);
             }
         }
-        self.update_remembered_tags(&name, previous_image_tag);
+        self.update_remembered_tags(&name, previous_image_tag, kind);
+        self.update_rolled_back_images(&name, previous_image, kind);
     }
 
     /// Begins the update of the existing service `name` to `spec`, and requests the volume backups

@@ -291,8 +291,13 @@ impl State {
         let failed_migration = service.failed_migration;
 
         self.rename_volumes_in_earlier_specs(name);
+        let (previous_tag, previous_image) = (self.registry_image_of(name), self.image_of(name));
         let version = self.add_version(name, spec, VersionCause::Change, first_starts);
         self.revert_uploads_of_service(name);
+        if self.allows(levels::HELD_IMAGES) {
+            self.update_remembered_tags(name, previous_tag, UpdateKind::Rollback);
+            self.update_rolled_back_images(name, previous_image, UpdateKind::Rollback);
+        }
         // Events are part of the state, so older wordings stay until an upgrade is finished.
         let old_wording = format!("version {version}: as version {target} was");
         let because = stop_reason
