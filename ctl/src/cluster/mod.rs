@@ -13,7 +13,6 @@ pub mod docker;
 pub mod docker_logins;
 pub mod drain;
 pub mod identity;
-pub mod kept_files;
 pub mod local_files;
 pub mod local_images;
 pub mod mirrors;

@@ -5,7 +5,7 @@
 //! the fingerprints (hashes) of its uploads, to tell the user's edits from a colleague's deploys.
 
 use crate::{
-    cluster::{kept_files::UploadReader, local_images::listings},
+    cluster::{local_files::UploadReader, local_images::listings},
     commands::session::ClusterSession,
     folder::{
         local_run::LocalRun,

@@ -5,12 +5,11 @@
 //! report a changed file without uploading it, and `disco apply` uploads only what the cluster
 //! lacks. Nodes on this machine need no upload, because they mount the paths themselves.
 
-use super::{
-    archive::Archive,
-    client::Client,
-    kept_files::{Earlier, FileKeeper, UploadReader, emptied_paths, listing_slot},
-    local_images::listings,
-};
+mod kept;
+
+pub use kept::UploadReader;
+
+use super::{archive::Archive, client::Client, local_images::listings};
 use crate::{
     folder::{
         context::Context,
@@ -30,6 +29,7 @@ use disco_model::{
     services::container::{contains, image_name},
     volumes::local_files::{FileList, LocalPathContent, volume_name},
 };
+use kept::{Earlier, FileKeeper, emptied_paths, listing_slot};
 use proto::v1;
 use std::{
     collections::BTreeMap,

@@ -4,15 +4,15 @@
 //! A manager lists the deployed upload. The content of kept files is downloaded only if the upload
 //! changes something else, because only then is a new layer needed.
 
-use super::{
-    archive::temporary_file,
-    client::{CallError, Client},
-    identity,
-    local_files::as_mounted,
-    local_images::listings,
-    version::is_commit,
-};
+use super::as_mounted;
 use crate::{
+    cluster::{
+        archive::temporary_file,
+        client::{CallError, Client},
+        identity,
+        local_images::listings,
+        version::is_commit,
+    },
     folder::{
         context::Context,
         modules::Draft,
