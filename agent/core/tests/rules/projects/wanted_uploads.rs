@@ -138,7 +138,7 @@ fn all_tasks_get_the_upload_of_the_last_deploy_or_rollback() {
         ("a=2,b=2 back:b", 1),
         ("a=2,b=2 back:b restart:a", 1),
         ("a=2,b=2 back:b a=2", 2),
-        ("a=2,b=2 back:b to:2", 2),
+        ("a=2,b=2 back:b a=2,b=2", 2),
         ("a=2 to:1", 1),
         ("a=2 to:1 to:2", 2),
         ("a=2 b=2 to:2", 2),

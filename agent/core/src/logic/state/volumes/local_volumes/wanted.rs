@@ -34,7 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The uploads by a volume's name as specs have it, and then by the path inside that volume. Unlike
 /// the volume's record, the name outlasts a restore or a move, and covers all per-node volumes.
-pub type WantedUploads = BTreeMap<String, BTreeMap<String, WantedUpload>>;
+pub(crate) type WantedUploads = BTreeMap<String, BTreeMap<String, WantedUpload>>;
 
 /// What has been deployed to one file or folder in a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
