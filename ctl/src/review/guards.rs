@@ -18,6 +18,8 @@ use crate::{
 use disco_model::projects::plan_line::PlannedChange;
 use proto::wire::to_proto::planned;
 
+pub const REFUSED: &str = "the cluster refuses this configuration";
+
 /// The end of the warning for a folder that is probably not a version of the deployed project.
 const AS_ANOTHER_SITE: &str = ". It removes all services of that version: to run this folder beside \
     them as another site, move its cluster.js away, and run `disco up -d --project NAME`";
@@ -194,7 +196,7 @@ pub fn failed_script(plan: &Plan, intent: &Intent) -> Option<Concern> {
     }
     let summary = match intent.command {
         Command::Rollback => "cannot find out what would change",
-        _ if plan.reply.is_refused => "the cluster refuses this configuration",
+        _ if plan.reply.is_refused => REFUSED,
         _ => "the script failed",
     };
 

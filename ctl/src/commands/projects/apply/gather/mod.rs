@@ -354,7 +354,7 @@ impl Planner {
             request.version = self.intent.returns_to;
             let error_context = if request.rollback { CANNOT_RETURN } else { CANNOT };
             let reply = session.client.plan(request).await.map_err(|error| {
-                refusal::with_line(error, &self.project, &self.draft.modules).failure(error_context)
+                refusal::explain(error, error_context, &self.project, &self.draft.modules)
             })?;
 
             // One command requests several plans, so print the script's output only when it
