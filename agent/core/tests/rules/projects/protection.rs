@@ -2,6 +2,7 @@
 //! environment.
 
 use crate::{
+    network::shared_networks::guest,
     projects::{
         deploy_permissions::{container, draft, ordinary},
         deploys::written,
@@ -205,10 +206,12 @@ fn neither_the_password_nor_the_port_can_come_later() {
         for scope in ["", "", "only web", "add-protection"] {
             assert!(deploy(world, "/", scope, &both).contains("port 8080"), "{ports} {scope}");
         }
-        let set =
-            Command::ServiceSet { name: "web".into(), spec: site("8080:80", "a.org!").into() };
-        let answer = world.ask(Principal::Admin, WriteOp::Command(set));
-        assert!(matches!(answer, Answer::Refused { code: "invalid", .. }), "{answer:?}");
+        let spec = site("8080:80", "a.org!").into();
+        let answer =
+            world.script(WriteOp::Command(Command::ServiceSet { name: "web".into(), spec }));
+        let is_refused =
+            matches!(&answer, Answer::Refused { why, .. } if why.contains("port 8080"));
+        assert!(is_refused, "a hook has set it: {answer:?}");
 
         // `disco build` and `disco run` deploy nothing.
         let draft = PlanSubject::Draft(scoped(world, "only-planned").into());
@@ -227,6 +230,15 @@ fn a_port_in_the_network_of_the_node_gets_advice_that_works_there() {
     let draft = PlanSubject::Draft(draft(world).into());
     let warnings = plan(world, &ProjectName::FIRST, draft, "", &one("web", on_host("8080")));
     assert!(warnings.unwrap().contains("close its port in the firewall"));
+}
+
+#[test]
+fn a_port_of_the_service_whose_network_the_site_shares_is_a_bypass_too() {
+    let guest = ServiceSpec { container: guest("vpn").container, ..site("80", "a.org!") };
+    let mut declaration = one("web", guest);
+    declaration.services.insert("vpn".into(), site("8080:80", ""));
+    let error = deploy(&mut server(), "/", "", &declaration);
+    assert!(error.contains("service `vpn` publishes port 8080"), "{error}");
 }
 
 #[test]
