@@ -6,12 +6,13 @@
 //! 0.4.0 and earlier kept that folder at the top of the volume, where a web server could serve it.
 //! It can still arrive there with a restored backup.
 
-use super::{UNFINISHED, copy, set_aside::next_number};
+use super::{UNFINISHED, copy};
 use crate::storage::paths::{NOTES, auxiliary_path};
 use disco_model::{services::runner::VOLUMES, volumes::local_part::REPLACED};
 use disco_os::{folder::durable, user_namespace::with_all_files};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use std::{
+    collections::BTreeMap,
     ffi::OsStr,
     fs::{self, DirBuilder, File},
     io,
@@ -112,6 +113,22 @@ pub(crate) fn move_out_of_volumes(runner: &Path) {
             log::warn!("{} stays until the volume's next task starts: {error}", old.display());
         }
     }
+}
+
+/// Returns the entries of `top` whose names are numbers, by that number.
+pub(super) fn numbered_folders(top: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
+    let mut folders = BTreeMap::new();
+    for entry in fs::read_dir(top)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        let number = name.to_str().and_then(|name| name.parse::<u32>().ok());
+        folders.extend(number.map(|number| (u64::from(number), entry.path())));
+    }
+    Ok(folders)
+}
+
+pub(super) fn next_number(top: &Path) -> io::Result<u64> {
+    Ok(numbered_folders(top)?.into_keys().next_back().unwrap_or(0) + 1)
 }
 
 /// Whether there is a folder at `path`, and not a link to one.

@@ -5,11 +5,14 @@
 //! - [`DELETED`] is for files that are merely missing from a new upload. Ordinary deploys produce
 //!   these, so only the newest folders are kept.
 
-use super::{Content, UNFINISHED, UploadDelivery, copy, join, path_of, replaced};
+use super::{
+    Content, UNFINISHED, UploadDelivery, copy, join, path_of,
+    replaced::{self, next_number, numbered_folders},
+};
 use disco_model::base::limits::{DELETED_UPLOAD_BYTES_MAX, DELETED_UPLOADS_MAX};
 use disco_os::folder::durable;
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fs::{self, DirBuilder, File},
     io,
     os::unix::fs::DirBuilderExt,
@@ -132,22 +135,6 @@ impl UploadDelivery<'_> {
         }
         Ok(())
     }
-}
-
-/// Returns the entries of `top` whose names are numbers, by that number.
-fn numbered_folders(top: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
-    let mut folders = BTreeMap::new();
-    for entry in fs::read_dir(top)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        let number = name.to_str().and_then(|name| name.parse::<u32>().ok());
-        folders.extend(number.map(|number| (u64::from(number), entry.path())));
-    }
-    Ok(folders)
-}
-
-pub(super) fn next_number(top: &Path) -> io::Result<u64> {
-    Ok(numbered_folders(top)?.into_keys().next_back().unwrap_or(0) + 1)
 }
 
 /// Removes the oldest numbered folders in `top` until at most [`DELETED_UPLOADS_MAX`] folders with
