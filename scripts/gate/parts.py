@@ -306,6 +306,7 @@ FULL = [
         for name in ("short", "sixty-steps", "forty-steps")
     ),
     scenes("data/files"),
+    scenes("data/checkouts"),
     scenes("compose/folders", after=["tools:traefik"], needs=["docker.io", "uidmap"]),
     scenes("compose/images", after=["tools:docker"], needs=DOCKER),
     scenes("docker/docker-api", after=["tools:manual"]),
