@@ -170,7 +170,8 @@ impl Disco for FalseNode {
     ) -> Result<Response<v1::Done>, Status> {
         Err(Status::unimplemented("not here"))
     }
-    type ReadUploadStream = Pin<Box<dyn Stream<Item = Result<v1::FilePiece, Status>> + Send>>;
+    type ReadUploadStream =
+        Pin<Box<dyn futures_lite::Stream<Item = Result<v1::FilePiece, Status>> + Send>>;
     async fn read_upload(
         &self,
         _: Request<v1::UploadRequest>,
