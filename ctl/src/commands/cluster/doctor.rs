@@ -4,7 +4,7 @@
 //! People paste the output into bug reports. So it never repeats what a script or a task has said,
 //! which may contain a secret.
 
-use super::upgrade::node::program_status;
+use super::upgrade::{node::program_status, release_number};
 use crate::{
     args::GlobalFlags,
     cluster::client::Client,
@@ -405,11 +405,6 @@ has_run_out: problems.any(|problem| matches!(problem, Problem::NodeOutOfMemory {
         )
     }));
     findings
-}
-
-/// Returns the numbers of a version like `0.2.0 (commit, target)`.
-pub(super) fn release_number(version: &str) -> Vec<u32> {
-    version.split(['.', ' ', '-']).map_while(|part| part.parse().ok()).collect()
 }
 
 /// Returns a warning if any node runs another build than this `disco`, which has `cli_version`. The

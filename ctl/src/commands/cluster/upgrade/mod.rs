@@ -122,7 +122,7 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
 /// Fails if `version`, which the node `name` runs, is older than 0.4.0. A worker can have missed an
 /// upgrade that the cluster has finished.
 fn check_release(name: &str, version: &str) -> Result<(), Failure> {
-    let number = super::doctor::release_number(version);
+    let number = release_number(version);
     if number.is_empty() || number >= vec![0, 4] {
         return Ok(());
     }
@@ -130,6 +130,11 @@ fn check_release(name: &str, version: &str) -> Result<(), Failure> {
         .coded(ErrorCode::own("too_old"))
         .because(format!("node {name} runs a release before 0.4.0"))
         .hint(HOW_TO_UPGRADE))
+}
+
+/// Returns the numbers of a version like `0.2.0 (commit, target)`.
+pub(super) fn release_number(version: &str) -> Vec<u32> {
+    version.split(['.', ' ', '-']).map_while(|part| part.parse().ok()).collect()
 }
 
 /// What an upgrade has to do.
