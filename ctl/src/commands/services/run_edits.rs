@@ -21,7 +21,7 @@ use disco_model::{
         container::{LocalFiles, MountSource, contains},
         service::{ServiceSpec, service_of_one_off},
     },
-    volumes::local_files::is_image_name,
+    volumes::{local_files::is_image_name, local_part::RestartLimit},
 };
 use proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 type Specs = BTreeMap<String, ServiceSpec>;
 
 /// The undeployed edits in the folders that a run shares with deployed services.
+#[derive(Default)]
 pub struct SharedEdits {
     /// The edited folders and files, as declared.
     pub paths: BTreeSet<String>,
@@ -39,6 +40,8 @@ pub struct SharedEdits {
     to_deploy: Vec<String>,
     /// Whether `to_deploy` brings all edits into their volumes. The run itself deploys the rest.
     pub is_covered_by_deploy: bool,
+    /// Set if an earlier deploy has sent the edits, but the node holds them back.
+    held: Option<v1::HeldFiles>,
 }
 
 /// Whether the cluster has both uploads and volumes in use. If not, no folder is shared.
@@ -88,6 +91,9 @@ impl SharedEdits {
                 deployed.insert(user.clone(), spec);
             }
         }
+        if let Some(held) = own.iter().find_map(|files| withheld(status, &deployed, files)) {
+            return Ok(Some(SharedEdits { held: Some(held.clone()), ..SharedEdits::default() }));
+        }
         own.retain(|files| {
             overlapping(&deployed, files).next().is_some() && !has(&deployed, files)
         });
@@ -124,6 +130,7 @@ impl SharedEdits {
             users: deployed.into_keys().collect(),
             is_covered_by_deploy: own.iter().all(|files| has(&to_deploy, files)),
             to_deploy: to_deploy.into_keys().collect(),
+            held: None,
         }))
     }
 
@@ -131,13 +138,16 @@ impl SharedEdits {
     /// other services keep their tasks, and see the edits in the volume.
     ///
     /// # Errors
-    /// The user declines, or the deploy fails.
+    /// The user declines, the deploy fails, or the node holds the edits back already.
     pub async fn deploy(
         &self,
         session: &mut ClusterSession,
         draft: &Draft,
         intent: Intent,
     ) -> Result<(), Failure> {
+        if let Some(held) = &self.held {
+            return Err(held_back(held));
+        }
         let paths = plain(&Vec::from_iter(self.paths.iter().map(String::as_str)).join(", "));
         let users =
             Vec::from_iter(self.users.iter().map(|name| shown(name).to_string())).join(", ");
@@ -175,12 +185,35 @@ impl SharedEdits {
         let services = services.filter(|it| it.name == service || self.users.contains(&it.name));
         let mut held = services.flat_map(|service| &service.held_files);
         let Some(held) = held.find(|held| self.paths.contains(&held.path)) else { return Ok(()) };
-        Err(Failure::negative(plain(&format!(
-            "your changes in {} are held back: they would replace or delete the service's own {}",
-            held.path, held.files
-        )))
-        .hint("undo your change, or replace the service's files with `disco up --overwrite`"))
+        Err(held_back(held))
     }
+}
+
+/// Returns the report of a node that has not copied the deployed upload of `files` into its volume,
+/// if `files` has that upload. A restart that has only left deleted files in place does not count.
+fn withheld<'a>(
+    status: &'a v1::Status,
+    deployed: &Specs,
+    files: &LocalFiles,
+) -> Option<&'a v1::HeldFiles> {
+    if !has(deployed, files) {
+        return None;
+    }
+    let users = status.services.iter().filter(|service| deployed.contains_key(&service.name));
+    users.flat_map(|service| service.held_files.iter().chain(&service.left_files)).find(|held| {
+        held.path == files.declared_path() && held.restart_limit != RestartLimit::LeavesFiles.code()
+    })
+}
+
+fn held_back(held: &v1::HeldFiles) -> Failure {
+    Failure::negative(plain(&format!(
+        "your changes in {} are held back because of {}, so the run would have the old files",
+        held.path, held.files
+    )))
+    .hint(
+        "undo them, or deploy them with `disco apply`; its `--overwrite` replaces files that a \
+         service has changed",
+    )
 }
 
 /// Prepares a `disco up` of the services `names` that gives them no newer image.
