@@ -166,6 +166,8 @@ class Team:
         if party == "ci":
             checkout.write(self.asset, "asset")
             self.wanted[self.asset] = "asset"
+            # CI has production's file among its own secrets.
+            checkout.write("token.txt", self.wanted[TOKEN])
 
         result = checkout.result_of(*COMMANDS[command].split(), *["--yes"] * (party == "ci" and command != "apply"))
         if party == "anna" and not checkout.has_deployed:
@@ -175,20 +177,26 @@ class Team:
             result.text()
         checkout.has_deployed = True
 
+        # A restart leaves some edits to `up`, and says so. It must then have changed nothing.
+        if command == "restart" and "`disco up`" in result.stderr:
+            self.counts["restart that leaves the edit"] += 1
+            self.compare(BYSTANDERS, before)
+            checkout.disco("up", "-d", "web")
+
         is_web_untouched = before == self.wanted and command != "restart"
         if command == "pull":
             self.wanted["BUILD"] = self.newest_build
         is_db_untouched = before["BUILD"] == self.wanted["BUILD"]
         self.compare([*["web"] * is_web_untouched, *(name for name in BYSTANDERS if name != "db" or is_db_untouched)])
 
-    def compare(self, untouched: list[str]) -> None:
-        """Checks production against `wanted`, and that the `untouched` services still have their tasks."""
+    def compare(self, untouched: list[str], wanted: dict[str, str] | None = None) -> None:
+        """Checks production against `wanted`, by default `self.wanted`, and that the `untouched` services still have their tasks."""
+        wanted = wanted or self.wanted
         look = f"cd /; grep -r . site uploads conf dist; grep -H . {TOKEN}; env | sed -n '/^V_/s/=/:/p'"
         found = dict(line.split(":", 1) for line in self.sh("web", look).splitlines())
         found["BUILD"] = self.sh("db", "echo $BUILD").strip()
-        wrong = {name: (found.get(name), self.wanted.get(name)) for name in found | self.wanted if found.get(name) != self.wanted.get(name)}
-        if wrong:
-            raise Failed("; ".join(f"production has {name} = {got}, not {wanted}" for name, (got, wanted) in sorted(wrong.items())))
+        if wrong := sorted(name for name in found | wanted if found.get(name) != wanted.get(name)):
+            raise Failed("; ".join(f"production has {name} = {found.get(name)}, not {wanted.get(name)}" for name in wrong))
         tasks = self.running_tasks()
         same("the services", sorted(tasks), sorted(["web", "worker", "job", *BYSTANDERS]))
         for name in untouched:
