@@ -393,6 +393,9 @@ impl ComposeInvocation {
             None => modules::stack_name_in(context, &file, &options)?,
         };
         let script_project = if script.is_some() { modules::project(context).ok() } else { None };
+        // On a server, a name from the shell selects a further project, as `-p` does. `--project`
+        // has selected one already.
+        let shell_selects_project = has_cluster && context.project.is_none();
         // Whether an import of cluster.js is the stack that this command selects. The stack's name,
         // if it has one, must be that of the import or of the script's project.
         let is_base = |(import, base): &&(String, ReadOptions)| {
@@ -404,6 +407,8 @@ impl ComposeInvocation {
                     || (has_cluster || flags.name.is_none())
                         && modules::stack_name_in(context, import, base)
                             .is_ok_and(|name_in_file| name_in_file.as_ref() == Some(name))
+                        && !(shell_selects_project
+                            && modules::is_named_only_by_shell(context, import, base, name))
             };
             // Another file may replace the import only if the import names its stack. Otherwise the
             // stack's name depends on the file.

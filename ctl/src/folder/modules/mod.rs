@@ -21,7 +21,9 @@ mod unlike_node;
 pub use draft::{BuildFlags, Draft};
 pub use project::project;
 pub(super) use stacks::script_for;
-pub use stacks::{folder_name, is_imported, stack, stack_name_in, stacks_of};
+pub use stacks::{
+    folder_name, is_imported, is_named_only_by_shell, stack, stack_name_in, stacks_of,
+};
 
 use crate::{
     folder::{context::Context, guard},

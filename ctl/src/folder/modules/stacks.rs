@@ -3,7 +3,7 @@
 use super::{ENTRY, imports, with_files};
 use crate::{folder::context::Context, terminal::message::Failure};
 use disco_compose::{
-    Stack, is_compose,
+    PROJECT_NAME, Stack, is_compose,
     read_options::{ReadOptions, stack_name},
 };
 use disco_model::projects::project::ProjectName;
@@ -40,6 +40,22 @@ pub fn stack_name_in(
         disco_compose::wanted_name(&context.folder, name, reading, environment, read)
     })
     .map(|(name, _)| name)
+}
+
+/// Whether the import of `file` would be called `name` only because of the shell's
+/// `COMPOSE_PROJECT_NAME`: its stack has another name, and its files do not ask for this one.
+pub fn is_named_only_by_shell(
+    context: &Context,
+    file: &str,
+    reading: &ReadOptions,
+    name: &str,
+) -> bool {
+    let without_shell = with_files(&context.folder, file, |mut environment, read| {
+        environment.remove(PROJECT_NAME);
+        disco_compose::wanted_name(&context.folder, file, reading, environment, read)
+    });
+    without_shell.is_ok_and(|(wanted, _)| wanted.as_deref() != Some(name))
+        && stack_name_of_import(context, file, reading).as_deref() != Some(name)
 }
 
 /// The name that the stack of an import without `name` has. `None`: its files cannot be read.
