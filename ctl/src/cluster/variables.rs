@@ -31,7 +31,7 @@ use proto::{
     v1::{self, project_read::Query, read_reply},
     wire::refusal::RefusalCode,
 };
-use std::{collections::BTreeSet, path::Path};
+use std::{collections::BTreeSet, fs, path::Path};
 
 /// Reads what the cluster has stored about the Compose variables of `project`. Returns `None` if
 /// the cluster's release does not store variables.
@@ -250,8 +250,8 @@ fn text_of(sources: Sources) -> String {
 }
 
 /// Refuses a file with variables or secrets that this folder has deployed another environment of the
-/// app with. A project may keep the files that it has, and may use those that git tracks or that
-/// `--share` names.
+/// app with, or that is a copy of production's. A project may keep the files that it has, and may use
+/// those that git tracks or that `--share` names.
 async fn check_own_files(
     client: &mut Client,
     context: &Context,
@@ -271,12 +271,17 @@ async fn check_own_files(
     let allowed = last_deploy.iter().flat_map(|last| &last.used).chain(&context.call.flags.shared);
     let allowed = BTreeSet::from_iter(allowed.filter_map(real_path));
 
-    // Earlier releases kept no record, so ask the cluster which files production has read.
+    // Earlier releases kept no record, and a fresh checkout has none. So ask the cluster which files
+    // production has read.
     if let Some(production) = modules.file_scope.production.as_deref().and_then(ProjectName::parse)
         && !others.contains_key(&own.production)
-        && has_deployed(&production)
+        && own.used.iter().filter_map(real_path).any(|path| !allowed.contains(&path))
     {
-        others.insert(own.production.clone(), deployed_files(client, &production).await);
+        let mut files = deployed_files(client, &production).await;
+        if !has_deployed(&production) {
+            retain_copies(client, context, &production, &mut files.used).await;
+        }
+        others.insert(own.production.clone(), files);
     }
 
     others.retain(|_, other| own.is_same_app(other));
@@ -317,6 +322,24 @@ async fn check_own_files(
          an `env_file` or secret; to share on purpose, deploy once with `{}`",
         Vec::from_iter(flags).join(" ")
     )))
+}
+
+/// Keeps those of `files` that have the values of `project` in this folder. In another checkout, a
+/// file of the same name may have quite different ones.
+async fn retain_copies(
+    client: &mut Client,
+    context: &Context,
+    project: &ProjectName,
+    files: &mut BTreeSet<String>,
+) {
+    let cluster = stored(client, project).await.ok().flatten().unwrap_or_default();
+    let manifest = Manifest::of(&cluster).unwrap_or_default();
+    let known = Known { cluster, manifest, ..Known::default() };
+    files.retain(|file| {
+        // Do not wait for a pipe.
+        let path = context.folder.join(file);
+        path.is_file() && fs::read_to_string(path).is_ok_and(|text| known.has_values_of(&text))
+    });
 }
 
 /// Returns the files that the project's current version has read. The list is empty if the cluster

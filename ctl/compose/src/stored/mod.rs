@@ -22,6 +22,7 @@ pub(crate) use ledger::{
 };
 pub use memory::Memory;
 
+use crate::env_file::{Syntax, own_values};
 use disco_model::projects::variables::StoredVariables;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -297,6 +298,23 @@ impl Known {
     fn digest(&self, name: &str, value: &str) -> Option<String> {
         let salt = hex::encode(self.cluster.comparison.as_ref()?.salt);
         Some(digest(&salt, &format!("{name}={value}")))
+    }
+
+    /// Returns whether the env file with this `text` is a copy of the project's: it has variables
+    /// that the project stores, and all of those have the stored values.
+    pub fn has_values_of(&self, text: &str) -> bool {
+        let lines = own_values(text.trim_start_matches('\u{feff}'), Syntax::Normal);
+        let mut is_copy = false;
+        for (name, value) in &lines {
+            let entries = self.manifest.entries.iter().filter(|entry| entry.name == *name);
+            let stored = Vec::from_iter(entries.filter_map(|entry| entry.digest.clone()));
+            match self.digest(name, value) {
+                _ if stored.is_empty() => {}
+                Some(digest) if stored.contains(&digest) => is_copy = true,
+                _ => return false,
+            }
+        }
+        is_copy
     }
 
     /// Returns the time of the latest `disco secret set` for `name` whose value this apply or an
