@@ -156,8 +156,8 @@ impl<'a> UploadReader<'a> {
         UploadCache::of(&listings(self.context), &self.context.folder, path)
     }
 
-    /// Returns the listing of `earlier`, from one of the cache's `slots` or from a manager. It is
-    /// then saved in the last slot.
+    /// Returns the listing of `earlier`, from one of the cache's `slots` or from a manager. If the
+    /// upload has a record, the listing is then saved in the last slot.
     async fn listing(
         &mut self,
         earlier: &EarlierUpload,
@@ -176,7 +176,9 @@ impl<'a> UploadReader<'a> {
         let mut reply = Vec::new();
         self.read(earlier, Vec::new(), &mut reply).await?;
         // An upload without a record has exactly the files of its uploader.
+        let mut is_assumed = false;
         let assume = |own_name: Option<String>| {
+            is_assumed = true;
             let is_own_login =
                 self.uploader.is_deploy_login && own_name.is_some() && own_name == earlier.author;
             let is_own = is_own_login || self.has_sent(earlier);
@@ -186,7 +188,9 @@ impl<'a> UploadReader<'a> {
         let damaged =
             || ReadError::Lost(unreadable(&earlier.path).because("the upload is damaged"));
         let files = DeployedFiles::parse(earlier.image, &reply, assume).ok_or_else(damaged)?;
-        if let Some(slot) = slots.last() {
+        // An assumed record names the folder's id, which is stored only when files are sent. So the
+        // next command may have another id.
+        if !is_assumed && let Some(slot) = slots.last() {
             files.save(&cache, slot);
         }
         Ok(files)
