@@ -352,7 +352,7 @@ mod tests {
         let top = folder.path();
         fs::create_dir(top.join("app")).unwrap();
         for name in ["cluster.js", "client.js", "app/client.js"] {
-            fs::write(top.join(name), "").unwrap();
+            fs::write(top.join(name), "export function init() {}").unwrap();
         }
         fs::write(top.join(".dockerignore"), ".*\r\nout").unwrap();
         let files = |ignored: Patterns| {

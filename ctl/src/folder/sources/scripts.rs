@@ -24,7 +24,7 @@ pub fn scripts_in(folder: &Path, project: &Path) -> Vec<PathBuf> {
             if let Ok(inside) = path.strip_prefix(&folder)
                 && inside != Path::new("")
                 && target.is_file()
-                && (name != HOSTS || lists_servers(&project))
+                && is_of_disco(&project, name)
             {
                 scripts.push(inside.to_owned());
             }
@@ -34,12 +34,25 @@ pub fn scripts_in(folder: &Path, project: &Path) -> Vec<PathBuf> {
     scripts
 }
 
-/// Whether the project's hosts.js is Disco's list of servers, and not a file of the app.
-fn lists_servers(project: &Path) -> bool {
-    let has = |name: &str, text: &str| {
-        fs::read(project.join(name)).is_ok_and(|it| String::from_utf8_lossy(&it).contains(text))
+/// Whether the project's script `name` is Disco's, and not a file of the app. A deploy from git or
+/// from a connected folder loads no client.js, so an app can have one of its own.
+fn is_of_disco(project: &Path, name: &str) -> bool {
+    let text_of = |name: &str| {
+        String::from_utf8_lossy(&fs::read(project.join(name)).unwrap_or_default()).into_owned()
     };
-    has(CLIENT, "/hosts.js") || has(ENTRY, "/hosts.js") || has(HOSTS, "export const hosts")
+    match name {
+        // Disco's client.js must export `init`.
+        CLIENT => {
+            let text = text_of(CLIENT);
+            let words = || text.split(|it: char| !it.is_alphanumeric() && it != '_');
+            words().any(|word| word == "export") && words().any(|word| word == "init")
+        }
+        HOSTS => {
+            let imports = |name| is_of_disco(project, name) && text_of(name).contains("/hosts.js");
+            imports(CLIENT) || imports(ENTRY) || text_of(HOSTS).contains("export const hosts")
+        }
+        _ => true,
+    }
 }
 
 /// Returns the pattern, for `.dockerignore` or `.gitignore`, that matches only this relative path.
@@ -69,7 +82,11 @@ mod tests {
         assert_eq!(found(".."), [Path::new("shop/cluster.js")]);
         assert!(found("public").is_empty() && found("cluster.js").is_empty());
 
-        fs::write(project.join("client.js"), "import { hosts } from './hosts.js';").unwrap();
+        let import = "import { hosts } from './hosts.js';";
+        let client = project.join("client.js");
+        fs::write(&client, format!("{import} export const initial = 1;")).unwrap();
+        assert_eq!(found("."), [Path::new("cluster.js")]);
+        fs::write(&client, format!("{import} export async function init() {{}}")).unwrap();
         assert_eq!(found("."), ["cluster.js", "client.js", "hosts.js"].map(Path::new));
     }
 }

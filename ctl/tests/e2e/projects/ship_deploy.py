@@ -256,6 +256,22 @@ def each_mistake_on_the_way_to_a_first_deploy_is_named(s: Ship) -> None:
     same("the versions", commits(s), [one])
 
 
+def a_commit_sends_the_files_of_the_app_and_deletes_its_own(s: Ship) -> None:
+    def seen() -> list[str]:
+        return s.disco("exec", "web", "--", "sh", "-c", "find /pages/* /www/*.js 2>/dev/null; true").split()
+
+    repo = s.repo()
+    web = f'build: ".", ports: [8080], volumes: ["./pages:/pages:ro"], {s.public()}'
+    files = {"cluster.js": s.script(f'cluster.service("web", {{ {web} }});'), "client.js": "alert(1)", "pages/a": "a", "pages/b": "b"}
+    one = repo.push(built(s, "one") | files)
+    follow(s, repo)
+    reaches(s, "deployed", one)
+    same("the files", seen(), ["/pages/a", "/pages/b", "/www/client.js"])
+    repo.git("rm", "pages/b")
+    reaches(s, "deployed", repo.push({"client.js": "export async function init() {}"}))
+    becomes("the files", seen, ["/pages/a"])
+
+
 def deploys_go_on_with_a_new_certificate_authority(s: Ship) -> None:
     repo = s.repo()
     one = repo.push(site(s, "one"))
@@ -269,6 +285,7 @@ def deploys_go_on_with_a_new_certificate_authority(s: Ship) -> None:
 
 TOGETHER = [
     a_chosen_compose_file_gets_its_env_file_and_keeps_its_data,
+    a_commit_sends_the_files_of_the_app_and_deletes_its_own,
     a_failed_commit_and_a_rollback_both_outlast_polls,
     a_compose_file_comes_over_ssh_once_the_keys_are_right,
     of_two_pushes_during_a_build_the_newer_wins_and_no_step_sees_a_secret,
