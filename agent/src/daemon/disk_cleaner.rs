@@ -242,9 +242,9 @@ impl DiskCleaner {
         let answer = Box::pin(self.runner.clean_build_cache(order));
         match with_timeout(ANSWERS_WITHIN, answer).await {
             Some(Ok(CacheCleanupResult::Progress)) | None => Stock::Shrinking,
-            Some(Ok(CacheCleanupResult::InUse)) => Stock::Blocked,
-            // The request may have failed because the runner is too old for it.
-            Some(Ok(CacheCleanupResult::Done) | Err(_)) => {
+            // A runner drops its connections while it is being upgraded, and the cache stays.
+            Some(Ok(CacheCleanupResult::InUse) | Err(_)) => Stock::Blocked,
+            Some(Ok(CacheCleanupResult::Done)) => {
                 self.cleaned_for = projects;
                 Stock::Empty
             }

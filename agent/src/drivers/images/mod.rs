@@ -602,7 +602,7 @@ impl Images {
         pins.iter().filter_map(Weak::upgrade).collect::<Vec<_>>().concat()
     }
 
-    /// Whether a recent request for disk space, by a push, a pull or a backup, is still unmet.
+    /// Whether a recent request for disk space, by a push or a pull, is still unmet.
     #[allow(clippy::disallowed_methods, reason = "reads only the file system's counters")]
     pub(crate) fn lacks_room(&self) -> bool {
         self.store.room().is_ok_and(|left| self.room.missing(left).is_some())
