@@ -6,7 +6,7 @@
 
 use crate::logic::{
     levels,
-    state::{State, apply::CommandOutcome, projects::returns::last_working_version},
+    state::{State, apply::CommandOutcome, has_data, projects::returns::last_working_version},
 };
 use disco_model::{
     base::{
@@ -248,10 +248,7 @@ impl State {
             // A stopped service may have data that no volume records, or an image that has not run.
             let stopped =
                 self.services.values().filter(|it| self.tasks_of(&it.name).next().is_none());
-            let with_data = stopped.map(|service| service.spec()).filter(|spec| {
-                !spec.writable_mounts().is_empty()
-                    || spec.host_paths().any(|(_, is_writable)| is_writable)
-            });
+            let with_data = stopped.map(|service| service.spec()).filter(|spec| has_data(spec));
             held.extend(with_data.filter_map(|spec| spec.image_fingerprint()));
             return held;
         }
