@@ -382,6 +382,17 @@ fn each_caller_may_call_what_the_table_says_and_nothing_else() {
         Some("denied"),
         "the logs of another project"
     );
+    for (name, caller) in callers.iter().filter(|(name, _)| ["deploy", "read"].contains(name)) {
+        let refused = testkit::daemon::block_on(async |spawner: Spawner| {
+            let prune = v1::MachineRequest { delete_caches: true, ..Default::default() };
+            caller.channel(&spawner, &leader.address).admin_client().machine(prune).await.err()
+        });
+        assert_eq!(
+            refused.as_ref().map(proto::wire::refusal::code_of),
+            Some("denied"),
+            "the login `{name}` deletes a node's caches"
+        );
+    }
     assert_eq!(leader.picture(), before, "the calls must not change anything");
 }
 

@@ -61,7 +61,8 @@ FILE is an archive from `docker save` or `podman save`, or an OCI layout. Withou
 it has removed.
 
 The caches are unused images from registries, unpacked layers that no task needs, and the build caches. `disco node df` shows their
-size. Without them, the next build or rollback takes longer. Versions and backups stay.",
+size. Without them, the next build or rollback takes longer. Versions and backups stay. Only an administrator's login
+can free the caches.",
         parse: Ok(Command::Image(ImageCommand::Prune { all, yes: force || yes })),
     },
 ];
