@@ -127,7 +127,7 @@ fn provoke(guard: Guard, command: Command, caller: Caller) -> Option<Concern> {
         }
         Guard::Rollback | Guard::OlderImage | Guard::Restore => {}
     }
-    let mut concerns = match command {
+    let concerns = match command {
         Command::Restore => guards::restore(&["db".into()], true),
         _ => review(&plan, &draft, &intent),
     };

@@ -19,45 +19,6 @@ const TRACKED: u64 = 1;
 /// How many uploaders a record names. The files of a forgotten uploader count as somebody else's.
 const UPLOADERS_MAX: usize = 63;
 
-/// The upload on which the next upload of a path builds.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct EarlierUpload {
-    /// The path as declared. For a newly mounted path, this may be a folder around it.
-    #[n(0)]
-    pub path: String,
-    #[n(1)]
-    pub image: Digest,
-    /// See `LocalFiles::fingerprint`.
-    #[n(2)]
-    pub fingerprint: Option<Digest>,
-    /// Whether a deploy from git has made it.
-    #[n(3)]
-    pub is_from_git: bool,
-    /// The name of the certificate that has deployed it, if that is known.
-    #[n(4)]
-    pub author: Option<String>,
-    /// Whether a restored cluster is still waiting for an upload of this path.
-    #[n(5)]
-    pub may_be_lost: bool,
-    /// Whether a node holds its changes back, or a deploy has withdrawn them.
-    #[n(6)]
-    pub is_undelivered: bool,
-}
-
-impl EarlierUpload {
-    pub fn new(path: String, image: Digest, fingerprint: Option<Digest>) -> EarlierUpload {
-        EarlierUpload {
-            path,
-            image,
-            fingerprint,
-            is_from_git: false,
-            author: None,
-            may_be_lost: false,
-            is_undelivered: false,
-        }
-    }
-}
-
 /// What a node sends before the entries of an upload.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ListingHead {
@@ -68,7 +29,7 @@ pub struct ListingHead {
     pub layer: Digest,
     #[n(2)]
     pub layer_bytes: u64,
-    /// The name of the certificate that asks, to compare with [`EarlierUpload::author`].
+    /// The name of the certificate that asks, to compare with `EarlierUpload::author`.
     #[n(3)]
     pub reader: Option<String>,
 }

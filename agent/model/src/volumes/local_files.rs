@@ -12,7 +12,6 @@ use super::{
 };
 use crate::{
     base::{codec, digest::Digest, limits::NAME_BYTES_MAX, names::ProjectName},
-    projects::uploads::EarlierUpload,
     services::{
         container::{
             ContainerSpec, FILES_SUFFIX, Image, LocationInVolume, Mount, MountSource,
@@ -30,6 +29,7 @@ use alloc::{
     vec::Vec,
 };
 use core::fmt;
+use minicbor::{Decode, Encode};
 
 /// The name of the module that holds the list. It cannot collide with a user's module, because the
 /// names of those modules never begin with a dot.
@@ -54,6 +54,45 @@ pub struct RequiredUpload {
     pub has_volume: bool,
     /// The upload from which the new one takes the files that the checkout lacks.
     pub earlier: Option<EarlierUpload>,
+}
+
+/// The upload on which the next upload of a path builds.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct EarlierUpload {
+    /// The path as declared. For a newly mounted path, this may be a folder around it.
+    #[n(0)]
+    pub path: String,
+    #[n(1)]
+    pub image: Digest,
+    /// See `LocalFiles::fingerprint`.
+    #[n(2)]
+    pub fingerprint: Option<Digest>,
+    /// Whether a deploy from git has made it.
+    #[n(3)]
+    pub is_from_git: bool,
+    /// The name of the certificate that has deployed it, if that is known.
+    #[n(4)]
+    pub author: Option<String>,
+    /// Whether a restored cluster is still waiting for an upload of this path.
+    #[n(5)]
+    pub may_be_lost: bool,
+    /// Whether a node holds its changes back, or a deploy has withdrawn them.
+    #[n(6)]
+    pub is_undelivered: bool,
+}
+
+impl EarlierUpload {
+    pub fn new(path: String, image: Digest, fingerprint: Option<Digest>) -> EarlierUpload {
+        EarlierUpload {
+            path,
+            image,
+            fingerprint,
+            is_from_git: false,
+            author: None,
+            may_be_lost: false,
+            is_undelivered: false,
+        }
+    }
 }
 
 /// What `disco` found at a path.

@@ -4,9 +4,12 @@
 //! The cluster stores the variables of earlier deploys, which may have come from another checkout
 //! of the project. Where the local and the stored value differ, a `Verdict` says which one is used.
 
-use super::{Entry, Obstacle, SecretFile, deployed_files::NamesByStack, memory::LinesByFile};
+use super::{Entry, Obstacle, SecretFile, memory::LinesByFile};
 use disco_model::projects::plan_line::PlannedChange;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The names of the variables that each stack's Compose files use.
+pub(super) type NamesByStack = BTreeMap<String, BTreeSet<String>>;
 
 /// What reading the local files has found out about their variables. The plan and the cluster's
 /// next list of variables (the `Manifest`) are built from it.

@@ -10,9 +10,10 @@ mod findings;
 mod flags;
 mod ledger;
 mod memory;
+mod secret_file;
 mod shell_values;
 
-pub use deployed_files::{Git, SecretFile};
+pub use deployed_files::Git;
 pub(crate) use fields::{VOLUME, check_fields, secret_start};
 pub use findings::{EndedValue, Findings, Verdict};
 pub use flags::VariableFlags;
@@ -21,6 +22,7 @@ pub(crate) use ledger::{
     COMPOSE_INTERPOLATION, VariableTracker, cannot_hold_back, has_placeholder,
 };
 pub use memory::Memory;
+pub use secret_file::SecretFile;
 
 use crate::env_file::{Syntax, own_values};
 use disco_model::projects::variables::StoredVariables;
@@ -81,7 +83,7 @@ pub struct Manifest {
     pub unused: BTreeSet<String>,
     /// The variables that each stack's files use, including those without a value. `None` if
     /// release 0.4.0 has stored the list.
-    pub named: Option<deployed_files::NamesByStack>,
+    pub named: Option<findings::NamesByStack>,
     /// The files of `secrets`, by `SecretFile::name`.
     pub secret_files: BTreeMap<String, SecretFile>,
 }

@@ -30,10 +30,10 @@ use disco_model::{
     projects::{
         plan_line::PlannedChange,
         project::ProjectName,
-        uploads::{Deletion, EarlierUpload, Merge, UploadRecord},
+        uploads::{Deletion, Merge, UploadRecord},
     },
     services::container::{LocalFiles, contains, image_name},
-    volumes::local_volumes::below,
+    volumes::{local_files::EarlierUpload, local_volumes::below},
 };
 use proto::v1;
 use std::{

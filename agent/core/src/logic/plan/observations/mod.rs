@@ -21,7 +21,7 @@ use super::{
         crash_loops::CrashLoops, failed_starts::FailedStarts, progress_clocks::ProgressClocks,
         rebalance::NodeStability, unconfirmed_tasks::UnconfirmedTasks,
     },
-    volumes::{disk_space::DiskCleanups, host_paths::HostPaths},
+    volumes::{disk_cleanups::DiskCleanups, host_paths::HostPaths},
 };
 use crate::logic::{
     plan::{

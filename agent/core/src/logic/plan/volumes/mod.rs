@@ -4,6 +4,7 @@ pub(super) mod backup_problems;
 pub(super) mod backup_schedule;
 pub(super) mod copies;
 pub(super) mod disk_calls;
+pub(super) mod disk_cleanups;
 pub(super) mod disk_space;
 pub(super) mod disks;
 pub(super) mod due_backups;

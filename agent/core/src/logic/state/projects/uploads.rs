@@ -4,13 +4,13 @@
 use crate::logic::state::State;
 use disco_model::{
     base::digest::Digest,
-    projects::{project::ProjectName, script::ModuleSet, uploads::EarlierUpload},
+    projects::{project::ProjectName, script::ModuleSet},
     services::{
         container::{LocalFiles, MountSource, image_name},
         image::owner,
         service::service_of_one_off,
     },
-    volumes::local_files::{FileList, LocalPathContent, is_image_name},
+    volumes::local_files::{EarlierUpload, FileList, LocalPathContent, is_image_name},
 };
 use std::collections::BTreeSet;
 
