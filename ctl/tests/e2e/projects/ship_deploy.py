@@ -171,6 +171,31 @@ def a_chosen_compose_file_gets_its_env_file_and_keeps_its_data(s: Ship) -> None:
         reaches(s, "deployed", push("rows", "two", variables))
 
 
+def a_commit_keeps_the_services_of_a_profile_and_of_a_further_file(s: Ship) -> None:
+    repo, box = s.repo(), f"image: '{BASE}', stop_signal: SIGKILL"
+    script = f'import stack from "./compose.yaml" with {{ name: "{s.project}" }};\n' + s.script("cluster.stack(stack);")
+    dump = f"dump: {{ {box}, profiles: [backup], environment: [TOKEN] }}"
+
+    def compose(*services: str) -> dict[str, str]:
+        return {"compose.yaml": f"services: {{ {', '.join(services)} }}\n"}
+
+    def services() -> list[str]:
+        return sorted(name.removeprefix(f"{s.project}-") for name in s.disco("ps", "--services").split())
+
+    first = compose(f"web: {{ {box} }}", f"old: {{ {box} }}", dump)
+    one = repo.push(first)
+    follow(s, repo)
+    reaches(s, "deployed", one)
+    s.files({**first, "cluster.js": script, "more.yaml": f"services: {{ extra: {{ {box} }} }}\n", ".env": "TOKEN=live\n"})
+    s.disco("-f", "compose.yaml", "-f", "more.yaml", "--profile", "backup", "up", "-d", "--yes", "--send-var", "TOKEN")
+
+    reaches(s, "deployed", repo.push(compose(f"web: {{ {box} }}", dump)))
+    same("the services after a commit", services(), ["dump", "extra", "web"])
+    s.expect("dump", "echo $TOKEN", "live")
+    reaches(s, "deployed", repo.push(compose(f"web: {{ {box} }}")))
+    same("the services after the profile's was deleted", services(), ["extra", "web"])
+
+
 def of_two_pushes_during_a_build_the_newer_wins_and_no_step_sees_a_secret(s: Ship) -> None:
     repo = s.repo()
 
@@ -288,6 +313,7 @@ TOGETHER = [
     a_commit_sends_the_files_of_the_app_and_deletes_its_own,
     a_failed_commit_and_a_rollback_both_outlast_polls,
     a_compose_file_comes_over_ssh_once_the_keys_are_right,
+    a_commit_keeps_the_services_of_a_profile_and_of_a_further_file,
     of_two_pushes_during_a_build_the_newer_wins_and_no_step_sees_a_secret,
 ]
 ALONE = [a_deploy_outlives_the_leader]

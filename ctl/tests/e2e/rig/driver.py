@@ -58,9 +58,9 @@ class Driver:
         """The output of a command that must succeed."""
         return self.result_of(*words, stdin=stdin, **env).text(self.shows_stderr)
 
-    def refused(self, *words: str) -> str:
+    def refused(self, *words: str, **env: str) -> str:
         """The output of a command that must fail."""
-        result = self.result_of(*words)
+        result = self.result_of(*words, stdin=None, **env)
         if result.code == 0:
             raise Failed(f"`disco {' '.join(words)}` has succeeded: {result.text(errors=True)}")
         return ends_with(result.code, result.text)
