@@ -97,7 +97,12 @@ pub async fn run(
     let started =
         retry_while_stale(out, async || start(&mut session, &args, intent, is_new).await).await?;
     // The rest is deployed, so values that were left fail the command only at its end.
-    let left = report_left_values(&session, &started.draft.modules, intent.caller);
+    // `--no-recreate` changes no existing service, so the next deploy reports them.
+    let left = if args.no_recreate {
+        Ok(())
+    } else {
+        report_left_values(&session, &started.draft.modules, intent.caller)
+    };
     let exit =
         after_start(&global, spawner, &mut session, &args, intent.caller, &project, started).await;
     match (left, exit) {
