@@ -198,6 +198,8 @@ fn an_old_card_joins_a_cluster_that_is_too_new_for_a_server_of_its_release() {
 #[test]
 fn the_installer_cannot_join_with_a_token_for_servers() {
     let mut cluster = Cluster::new(1);
+    // A server can join only a cluster of its own release.
+    cluster.state.feature_level_in_use = levels::DEVICES;
     let refusal = join(&mut cluster, Role::Manager, &[(ROLE_LABEL, "device")]);
     assert!(format!("{refusal:?}").contains("not for devices"), "{refusal:?}");
     assert_eq!(cluster.state.tokens["t"].uses_left, 1);
