@@ -47,7 +47,8 @@ SUBJECTS = {
     "compose": Subject(
         "compose everyday docker neighbours taken transfer",
         "containers:compose:: containers:stacks:: compose/parity compose/kept compose/habits compose/folders compose/images "
-        "compose/colleagues docker/docker-api docker/beside compose/screens compose/ordinary-user docker/from-docker manual/examples:guides",
+        "compose/colleagues docker/docker-api docker/beside compose/screens compose/ordinary-user docker/from-docker "
+        "manual/examples:guides",
     ),
     "volumes": Subject(
         "volume copies backup restore restoring drill bucket storage disk files archive",

@@ -473,7 +473,9 @@ LONG = [
     replace(longer("faults/random-user", f"--histories {os.environ.get('SEEDS', '60')}", like="faults/updates"), patient=True),
     replace(longer("faults/random-user:servers", "--form servers --histories 24", like="faults/updates"), patient=True),
     replace(longer("faults/random-data:long", f"--histories {os.environ.get('SEEDS', '200')}", after=["static"]), env=STATIC, patient=True),
-    replace(longer("faults/random-edits:long", f"--histories {os.environ.get('SEEDS', '200')}", after=["static"]), env=STATIC, patient=True),
+    replace(
+        longer("faults/random-edits:long", f"--histories {os.environ.get('SEEDS', '200')}", after=["static"]), env=STATIC, patient=True
+    ),
     replace(longer("docker/docker-user", like="docker/from-docker"), patient=True),
     longer("machines/node-image:long", "--soak"),
     longer("projects/workloads", f"--kills {os.environ.get('KILLS', '10')}", like="compose/parity:one-node", after=["tools:examples"]),

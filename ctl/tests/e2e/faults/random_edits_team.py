@@ -9,6 +9,7 @@ import json
 import random
 import shutil
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -275,7 +276,10 @@ class Team:
         self.wanted[path] = text
 
     def remove(self, checkout: Checkout, paths: list[str], path: str) -> None:
+        """Like `git rm`, this also removes a folder that becomes empty. Otherwise the others' `git pull` would delete it."""
         (checkout.folder / path).unlink()
+        with suppress(OSError):
+            (checkout.folder / path).parent.rmdir()
         paths.remove(path)
         del self.wanted[path]
 
@@ -298,7 +302,8 @@ class Team:
             return {one["task"] for one in self.services()["job"]["runs"] if one["ended_ms"]}
 
         before = ended_runs()
-        self.owner.disco("service", "restart", f"{self.project}-job")
+        # This is refused while a scheduled run is in progress, which serves as well.
+        self.owner.result_of("service", "restart", f"{self.project}-job")
         becomes("the job has run", lambda: bool(ended_runs() - before))
 
     def visitor_uploads(self) -> None:
