@@ -48,6 +48,11 @@ pub(crate) fn own_values(text: &str, syntax: Syntax) -> BTreeMap<String, String>
     EnvFiles::new(&lookup, &budget).read(text, syntax).into_iter().flatten().collect()
 }
 
+/// Returns whether the env file with this `text` has the values that the `known` project stores.
+pub fn is_copy_of_stored(text: &str, known: &crate::stored::Known) -> bool {
+    known.has_values_of(&own_values(text.trim_start_matches('\u{feff}'), Syntax::Normal))
+}
+
 /// Fails if the lines of an env file end with CR alone. As in Compose, that does not end a line.
 pub(crate) fn check_line_ends(text: &str) -> Result<(), &'static str> {
     let text = text.trim_end();

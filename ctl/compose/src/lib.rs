@@ -37,7 +37,7 @@ pub use dockerfile::{
     DOCKERFILE_SERVICE, images_of_dockerfile, instructions, is_dockerfile, steps_of_dockerfile,
     syntax as dockerfile_syntax,
 };
-pub use env_file::read_env_file;
+pub use env_file::{is_copy_of_stored, read_env_file};
 pub use files::ReadFile;
 pub use load::{DEFAULTS, OVERRIDES, is_override, plain_path};
 pub use secrets::secrets_of;

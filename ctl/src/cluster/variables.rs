@@ -20,7 +20,7 @@ use crate::{
     terminal::message::Failure,
 };
 use disco_compose::{
-    is_compose,
+    is_compose, is_copy_of_stored,
     stored::{GIT, Git, Known, Manifest, Memory, Place, SecretFile},
 };
 use disco_model::{
@@ -338,7 +338,8 @@ async fn retain_copies(
     files.retain(|file| {
         // Do not wait for a pipe.
         let path = context.folder.join(file);
-        path.is_file() && fs::read_to_string(path).is_ok_and(|text| known.has_values_of(&text))
+        path.is_file()
+            && fs::read_to_string(path).is_ok_and(|text| is_copy_of_stored(&text, &known))
     });
 }
 

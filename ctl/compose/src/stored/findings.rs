@@ -4,9 +4,12 @@
 //! The cluster stores the variables of earlier deploys, which may have come from another checkout
 //! of the project. Where the local and the stored value differ, a `Verdict` says which one is used.
 
-use super::{Entry, Obstacle, SecretFile, memory::LinesByFile};
+use super::{Entry, Obstacle, SecretFile};
 use disco_model::projects::plan_line::PlannedChange;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The digests of lines, by their files and names. A file of `secrets` counts as one line.
+pub(super) type LinesByFile = BTreeMap<String, BTreeMap<String, String>>;
 
 /// The names of the variables that each stack's Compose files use.
 pub(super) type NamesByStack = BTreeMap<String, BTreeSet<String>>;

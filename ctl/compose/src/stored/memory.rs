@@ -4,15 +4,13 @@
 //! line, or Ann has deployed `b` and his line is outdated. To tell which, his checkout saves a
 //! digest of each line, and the time when the line was last in sync with the cluster.
 
+use super::findings::LinesByFile;
 use super::{Entry, Findings};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Stands in place of a digest for a line that an `env_file` has had, and no longer has.
 pub(super) const DELETED: &str = "deleted";
-
-/// The digests of lines, by their files and names. A file of `secrets` counts as one line.
-pub(super) type LinesByFile = BTreeMap<String, BTreeMap<String, String>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -24,7 +24,6 @@ pub(crate) use ledger::{
 pub use memory::Memory;
 pub use secret_file::SecretFile;
 
-use crate::env_file::{Syntax, own_values};
 use disco_model::projects::variables::StoredVariables;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -302,12 +301,11 @@ impl Known {
         Some(digest(&salt, &format!("{name}={value}")))
     }
 
-    /// Returns whether the env file with this `text` is a copy of the project's: it has variables
+    /// Returns whether the env file with these `lines` is a copy of the project's: it has variables
     /// that the project stores, and all of those have the stored values.
-    pub fn has_values_of(&self, text: &str) -> bool {
-        let lines = own_values(text.trim_start_matches('\u{feff}'), Syntax::Normal);
+    pub(crate) fn has_values_of(&self, lines: &BTreeMap<String, String>) -> bool {
         let mut is_copy = false;
-        for (name, value) in &lines {
+        for (name, value) in lines {
             let entries = self.manifest.entries.iter().filter(|entry| entry.name == *name);
             let stored = Vec::from_iter(entries.filter_map(|entry| entry.digest.clone()));
             match self.digest(name, value) {

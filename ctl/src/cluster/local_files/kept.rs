@@ -71,7 +71,7 @@ pub struct FileKeeper<'a> {
 /// What the cluster has of a mounted path.
 pub enum Earlier {
     Nothing,
-    Listed(EarlierUpload, DeployedFiles),
+    Listed(EarlierUpload, Box<DeployedFiles>),
     /// There may be deployed files, but the cluster cannot list them.
     Unknown,
 }
@@ -302,7 +302,9 @@ impl<'a> FileKeeper<'a> {
                 } else {
                     None
                 };
-                return Ok(part.map_or(Earlier::Nothing, |part| Earlier::Listed(earlier, part)));
+                return Ok(
+                    part.map_or(Earlier::Nothing, |part| Earlier::Listed(earlier, part.into()))
+                );
             }
             Err(ReadError::Other(failure)) => return Err(failure),
             Err(error) => error,
@@ -409,7 +411,7 @@ impl<'a> FileKeeper<'a> {
         let has_nothing_to_add =
             spares_volume(wanted, Some(&packed)) && deletion != Deletion::Everything;
         let (earlier, mut deployed) = match earlier {
-            Earlier::Listed(earlier, deployed) => (earlier, deployed),
+            Earlier::Listed(earlier, deployed) => (earlier, *deployed),
             _ if has_nothing_to_add => return Ok(None),
             // A restored cluster expects the digests that these files have without a record.
             Earlier::Unknown => return Ok(Some(packed)),

@@ -128,6 +128,7 @@ fn an_absent_node_is_named_only_if_it_has_had_a_task() {
     let address = goes["address"].as_str().and_then(|it| it.split(':').next());
     let instance = project.instance_at(address.expect("it has an address"));
     let daemon = ProcessRecord::of(project.pid(&name(&instance)).expect("the node runs"));
+    let daemon = daemon.and_then(|record| record.expect("the process runs").open_handle());
     let daemon = daemon.expect("Linux has /proc").expect("the process runs");
     daemon.signal(SIGSTOP).expect("this test made it");
     let is_lost = || nodes().into_iter().flatten().any(|node| node["state"] == "lost");
