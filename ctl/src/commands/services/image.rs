@@ -153,7 +153,7 @@ async fn prune(mut session: ClusterSession, all: bool, yes: bool) -> Result<Exit
     // copies.
     exclude_migrated(&mut session, &status.projects, &mut names, error_summary).await?;
     let mut reply = v1::WriteReply::default();
-    let mut removed = "there is no image to remove".to_owned();
+    let mut removed = "there is no built or pushed image to remove".to_owned();
     if !names.is_empty() {
         let listed = names.join(", ");
         if !ask(session.out, yes, &format!("Remove the images {listed}?")).await? {
