@@ -36,7 +36,7 @@ SUBJECTS = {
         "project script agent/spec/ deploy build secret folder guestbook",
         "node:script:: cluster:declared:: cluster:projects:: containers:versions:: projects/ship projects/ship:deploy projects/scripting "
         "projects/sockets memprof:script memprof:hooks memprof:deploys sim:everyday sim:team manual/two-commands "
-        "manual/examples:guides-as-ci faults/random-edits",
+        "manual/examples:guides-as-ci faults/random-edits data/checkouts",
     ),
     "services": Subject(
         "service task runner runtime container image health rollout drain namespace",
@@ -63,7 +63,7 @@ SUBJECTS = {
     "network": Subject(
         "net ingress link dns acme certificate traefik",
         "node:ingress:: node:links:: node:network:: root:certificates:: cluster:public:: containers:https:: containers:linked:: "
-        "network/network network/visitors network/edge network/transfers memprof:visitors",
+        "network/network network/visitors network/edge network/transfers network/protection memprof:visitors",
     ),
 }
 

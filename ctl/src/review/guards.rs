@@ -302,7 +302,7 @@ fn reads(draft: &Draft) -> impl Iterator<Item = PlannedChange> {
 /// Returns the plan's line for a `tag` that is not looked up, because `service` has data.
 pub fn held_image(tag: &str, service: &str) -> String {
     plain(&format!(
-        "image {tag}: held for the data of {} until `disco pull`; Compose's `pull_policy: always` \
+        "image {tag}: held for the data of {} until you pull it; Compose's `pull_policy: always` \
          follows the tag, and `missing` silences this line",
         shown(service)
     ))

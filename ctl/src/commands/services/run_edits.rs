@@ -158,7 +158,7 @@ impl SharedEdits {
             return Err(Failure::negative(format!(
                 "nothing was run, because {paths} has undeployed edits"
             ))
-            .hint("deploy them first with `disco run --yes`, or undo them"));
+            .hint("repeat the command with --yes to deploy them first, or undo them"));
         }
         if self.to_deploy.is_empty() {
             return Ok(());
