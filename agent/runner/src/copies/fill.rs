@@ -91,18 +91,21 @@ pub(super) fn restore_volume(
             let id_map = id_map_for_restore(repository, secret, snapshot)?;
             owners::enter_namespace_for_restore(data_path, id_map).map_err(write_error)?;
         }
-        staging
+        let has_changed = staging
             .restore_snapshot(repository, secret, snapshot)
             .map_err(|error| loop_volume::explain_size_limit(error.into(), order.size))?;
+        // A standby that is up to date must take over without the repository, which may be lost.
+        if has_changed
+            && let Err(error) = restore_replaced_files(snapshot, path, repository, secret)
+        {
+            // A move must lose nothing. Otherwise the service's data matters more than these files.
+            if order.is_move {
+                return Err(error);
+            }
+            log::warn!("cannot restore the replaced files of {}: {error}", order.name);
+        }
         if order.is_standby {
             return Ok(BackupOutcome::Ready);
-        }
-        // A move must lose nothing. After a loss, the service's data matters more than these files.
-        match restore_replaced_files(snapshot, path, repository, secret) {
-            Err(error) if !order.is_move => {
-                log::warn!("cannot restore the replaced files of {}: {error}", order.name)
-            }
-            result => result?,
         }
         fs::rename(staging.volume_path(), data_path).map_err(write_error)?;
     }
@@ -385,13 +388,13 @@ impl StagingFolder<'_> {
 
     /// Brings the unfinished volume in the staging folder to the state of `snapshot`, and creates
     /// it if necessary. Files from earlier calls are reused, which is how an interrupted restore
-    /// continues and a standby stays up to date.
+    /// continues and a standby stays up to date. Returns `false` if the volume had that state already.
     fn restore_snapshot(
         &self,
         repository: &mut RemoteRepository,
         secret: &RepositorySecret,
         snapshot: &str,
-    ) -> Result<(), RunnerError> {
+    ) -> Result<bool, RunnerError> {
         let mounted = self.open_or_start_over().map_err(write_error)?;
         let data = mounted
             .as_ref()
@@ -420,7 +423,7 @@ impl StagingFolder<'_> {
         }
         let is_up_to_date = unfinished.snapshot().is_some_and(|id| id.starts_with(snapshot));
         if is_up_to_date {
-            return Ok(());
+            return Ok(false);
         }
 
         let source = (&*full_snapshot_id(repository, snapshot)?, SNAPSHOT_DATA_FOLDER);
@@ -439,7 +442,8 @@ impl StagingFolder<'_> {
         match result {
             Ok(restored) => {
                 self.check_owners_restored(restored.without_owner, &data)?;
-                skipped_list.map_or(Ok(()), |list| list.sync_all()).map_err(write_error)
+                skipped_list.map_or(Ok(()), |list| list.sync_all()).map_err(write_error)?;
+                Ok(true)
             }
             Err(Error::NoRoom { needed, room: free_bytes }) => {
                 Err(does_not_fit_message(needed, free_bytes, limiting_size).into())
