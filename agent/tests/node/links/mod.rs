@@ -371,7 +371,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         address: "127.0.0.1:1".into(),
         cpus: 1,
         memory: 1,
-        feature_level: 1,
+        feature_level: disco_model::command::FEATURE_LEVEL_MAX,
         member: None,
         tasks: vec![],
         round_trip_ms: None,
