@@ -197,6 +197,10 @@ fn machines_that_were_all_stopped_are_started_again_and_none_is_launched(
         ids
     };
     let before = ids(project);
+    // On a busy machine, a leader that stops last would start the others again.
+    for id in &before {
+        assert_eq!(cloud.prints(id, "systemctl stop disco && echo stopped"), "stopped\n");
+    }
     cloud.client().stop_instances(&before).expect("EC2 stops the instances");
     project.until("none of them answers", SOON, || project.status().is_none());
     let said = project.ok(&["bootstrap", "--yes"]);
