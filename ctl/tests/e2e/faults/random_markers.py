@@ -173,6 +173,9 @@ class Knowledge:
         # A run takes no service's place, so it leaves nothing behind.
         if not view.mount.is_read_only and view.kind != "run":
             self.check_place(view, place, data)
+        elif view.kind in ("service", "job"):
+            # Neither does a service that now only reads.
+            self.places.pop((view.stack, view.service, view.path), None)
         return had_markers
 
     def name_of_new_data(self, names: list[str]) -> str:
