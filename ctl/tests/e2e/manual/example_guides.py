@@ -97,6 +97,11 @@ def outdated_shop(stage: Stage) -> None:
     stage.disco("image", "push", "acme/shop:1.0", stdin=image("box", {"Env": ["LISTEN=8000", "PATCHED=yes"]}))
 
 
+def outdated_again(stage: Stage) -> None:
+    """The tag moves on from the image that was rolled back."""
+    stage.disco("image", "push", "acme/shop:1.0", stdin=image("box", {"Env": ["LISTEN=8000", "PATCHED=again"]}))
+
+
 def serve_release(stage: Stage) -> str:
     """Packs the programs as a release has them. Returns the address of its folder."""
     folder, name = stage.work / "release", f"disco-0-linux-{platform.machine()}"

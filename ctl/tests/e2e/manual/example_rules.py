@@ -140,7 +140,11 @@ RULES: dict[str, dict[str, Rule]] = {
     "docs/guides/maintenance.md": {
         "update web": Rule(needs=guides.outdated_shop, then="disco exec web env | grep PATCHED"),
         "rollback": Rule(then="disco exec web sh -c 'test -z $PATCHED'"),
-        "--all": Rule(swap={"0 5 * * 1 /usr/bin/": "</dev/null ", "~/shop": "."}, then="disco exec web env | grep PATCHED"),
+        "--all": Rule(
+            needs=guides.outdated_again,
+            swap={"0 5 * * 1 /usr/bin/": "</dev/null ", "~/shop": "."},
+            then="disco exec web env | grep PATCHED=again",
+        ),
         "disco status": Rule(needs=guides.after_boot, then="disco exec web grep order /data/orders.txt"),
     },
     "docs/guides/recovery.md": {
