@@ -53,7 +53,7 @@ SUBJECTS = {
     "volumes": Subject(
         "volume copies backup restore restoring drill bucket storage disk files archive",
         "restic containers:copied:: containers:stored:: compose/kept data/files data/restoring faults/trouble data/total-loss "
-        "compose/shared-folders memprof:copies data/years data/first-import faults/random-data sim:everyday",
+        "compose/shared-folders memprof:copies data/years data/full-disk data/first-import faults/random-data sim:everyday",
     ),
     "devices": Subject("device fleet", "manual/fleet"),
     "dashboard": Subject("ui/ top/", "watch/dashboard cluster:live_services:: projects/ship"),
