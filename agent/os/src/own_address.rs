@@ -1,7 +1,7 @@
 //! Finds a node's address on its own machine. Other nodes may know it by a name, or by an address
 //! that a router translates.
 
-use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs, UdpSocket};
 
 /// The address of the machine's end of each connection to a network namespace of Disco. It is the
 /// only address that a container reaches without routing.
@@ -18,9 +18,10 @@ pub fn is_interface_of_disco(name: &str) -> bool {
 
 /// Returns the local IP address on which this node should listen. `host` is the name or address at
 /// which other nodes reach it, so this may query a name server. Returns 0.0.0.0 if no interface has
-/// that address, as behind NAT.
+/// that address, as behind NAT or before the network is up, or `::` if `host` is an IPv6 address.
 pub fn own_address(host: &str) -> IpAddr {
     let candidates: Vec<IpAddr> = match host.trim_matches(['[', ']']).parse() {
+        Ok(ip @ IpAddr::V6(_)) if !is_own(ip) => return Ipv6Addr::UNSPECIFIED.into(),
         Ok(ip) => vec![ip],
         Err(_) => {
             let candidates =

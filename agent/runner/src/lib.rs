@@ -261,17 +261,19 @@ impl PreparedRunner {
             lease: lease.clone(),
             imports: Arc::new(setup::first_import::Imports::new(&folder)),
         };
+        let (node_host_sender, node_hosts) = async_channel::bounded(1);
         let mut supervisor = Supervisor::new(
             node,
             context,
             switch.clone(),
+            node_host_sender,
             output.clone(),
             spawner.clone(),
             messages.clone(),
         );
         supervisor.adopt_existing_tasks().await;
 
-        let _network_watchers = spawn_network_watchers(&switch, &folder, &spawner);
+        let _network_watchers = spawn_network_watchers(&switch, &folder, node_hosts, &spawner);
 
         // After an upgrade, the tasks' output pipes have now been reopened, so the inherited
         // descriptors can be closed. That also makes the old log writer process exit.
@@ -386,10 +388,12 @@ async fn clean_up_after_previous_runner(runner_folder: &Path, layers_folder: Arc
 }
 
 /// Spawns the futures that maintain `switch`, the virtual network of this node's containers. They
-/// run until the returned handles are dropped.
+/// run until the returned handles are dropped. `node_hosts` gets the node's address from each daemon
+/// that connects.
 fn spawn_network_watchers(
     switch: &SharedSwitch,
     runner_folder: &Path,
+    node_hosts: Receiver<String>,
     spawner: &Executor<'static>,
 ) -> impl Sized + use<> {
     let forwarding = if is_rootless() {
@@ -399,10 +403,14 @@ fn spawn_network_watchers(
         // This ends at once on a node without nftables, which has no switch either.
         spawner.spawn(network::switch::watch_firewall(switch.clone(), runner_folder.to_owned()))
     };
-    let addresses = spawner.spawn(network::switch::watch_addresses(switch.clone()));
+    let changes = spawner.spawn(network::changes::follow(
+        switch.clone(),
+        runner_folder.to_owned(),
+        node_hosts,
+    ));
     let half_closed_connections = spawner.spawn(network::switch::watch_half_closed(switch.clone()));
     // Dropping this tuple cancels the futures in the reverse order of their start.
-    (half_closed_connections, addresses, forwarding)
+    (half_closed_connections, changes, forwarding)
 }
 
 /// Stops the replication (DRBD) of this node's mirrored volumes, once all tasks have ended for a

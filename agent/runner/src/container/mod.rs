@@ -42,9 +42,12 @@ pub(crate) use enter::{open_terminal, start_exec};
 pub(crate) use netlink::namespace::{
     has_connection, inside, listening, network_of, outward_listeners,
 };
-pub(crate) use network::attachment::{adopt, reconnect, reserve};
 pub use network::cleanup::clean;
-pub(crate) use rootfs::mounts::protected_folders;
+pub(crate) use network::{
+    attachment::{add_ipv6_outside_switch, adopt, reconnect, reserve},
+    veth::has_only_ipv6_route,
+};
+pub(crate) use rootfs::{mounts::protected_folders, resolv_conf};
 pub(crate) use rootless::id_map::map_of_bind_mount;
 pub use rootless::{
     check::{NoContainers, check},

@@ -18,7 +18,7 @@ use super::{
         veth::{GATEWAY, HostInterface},
     },
     plan::{ContainerPlan, HostPaths, Network},
-    rootfs::hand_over,
+    rootfs::{hand_over, resolv_conf},
     rootless::{differences::refuse_options, id_map},
     terminal,
     volumes::{folders, shared_tmpfs},
@@ -270,7 +270,12 @@ async fn wait_and_start_program(
     // replaces. Remove the marker file which says that the copying is in progress.
     let folder = context.tasks.folder(task.number());
     let marker = folder.join(COPYING_FILES_MARKER);
-    let _ = disco_os::helpers::unblock(move || std::fs::remove_file(marker)).await;
+    let (record, task_folder) = (task.clone(), folder.clone());
+    helpers::unblock(move || {
+        let _ = std::fs::remove_file(marker);
+        resolv_conf::update_before_start(&record, &task_folder);
+    })
+    .await;
     until_open(task, network_ready).await;
     // Save a summary of the files in any new volumes. By comparing with it, the runner later
     // notices when the program begins to initialize a volume, as a database does.

@@ -1,7 +1,7 @@
 //! Keeps the node's switch up to date. The switch is the network namespace that routes the
 //! containers' packets. Its routing tables come from `discod links`, the process that forwards
-//! connections between services. The loops in this file also react to changes of the machine's
-//! addresses, and restore firewall rules that a reload has deleted.
+//! connections between services. The loops in this file also restore firewall rules that a reload
+//! has deleted.
 
 use crate::{
     container::{
@@ -208,26 +208,8 @@ pub(crate) async fn watch_firewall(switch: SharedSwitch, folder: PathBuf) -> io:
     }
 }
 
-/// Updates the forwarded ports whenever the machine gets or loses an address, as when a VPN starts.
-///
-/// # Errors
-/// The kernel does not report such changes to this process.
-pub(crate) async fn watch_addresses(switch: SharedSwitch) -> io::Result<()> {
-    /// RTNLGRP_IPV4_IFADDR and RTNLGRP_IPV6_IFADDR.
-    const CHANGES_OF_ADDRESSES: u32 = 1 << 4 | 1 << 8;
-
-    let sockets = [subscribe(None, CHANGES_OF_ADDRESSES)?];
-    loop {
-        if let Err(error) = switch.with(Switch::follow_addresses).await {
-            log::warn!("cannot open the containers' ports at this machine's addresses: {error}");
-        }
-        sockets[0].readable().await?;
-        debounce_and_drain(&sockets).await;
-    }
-}
-
 /// Opens a netlink socket that gets the kernel's notifications for these groups.
-fn subscribe(protocol: Option<Protocol>, groups: u32) -> io::Result<Async<OwnedFd>> {
+pub(super) fn subscribe(protocol: Option<Protocol>, groups: u32) -> io::Result<Async<OwnedFd>> {
     let socket =
         net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
     net::bind(&socket, &SocketAddrNetlink::new(0, groups))?;
@@ -235,7 +217,7 @@ fn subscribe(protocol: Option<Protocol>, groups: u32) -> io::Result<Async<OwnedF
 }
 
 /// Lets a burst of changes finish, and discards its notifications.
-async fn debounce_and_drain(sockets: &[Async<OwnedFd>]) {
+pub(super) async fn debounce_and_drain(sockets: &[Async<OwnedFd>]) {
     Timer::after(DEBOUNCE).await;
     for socket in sockets {
         while matches!(

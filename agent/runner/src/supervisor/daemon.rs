@@ -40,6 +40,8 @@ impl Supervisor {
             return;
         }
 
+        // This fails only if the kernel does not report changes of the network.
+        let _ = self.node_hosts.force_send(daemon.node.host.clone());
         let connection = daemon.connection;
         self.daemon = Some(daemon);
         self.apply_node_limits(node_limits, connection);

@@ -96,6 +96,8 @@ pub(crate) struct Supervisor {
     /// Counts the tasks and background jobs that were started, to detect activity during a wait.
     starts: u64,
     switch: SharedSwitch,
+    /// Passes the node's address to `network::changes`, whenever a daemon connects.
+    node_hosts: Sender<String>,
     /// The tasks that the container network and its DNS server know, so that their programs may
     /// start.
     network_ready_tasks: BTreeSet<TaskNumber>,
@@ -116,6 +118,7 @@ impl Supervisor {
         node: Option<NodeId>,
         context: RunnerContext,
         switch: SharedSwitch,
+        node_hosts: Sender<String>,
         output: Arc<LogWriterHandle>,
         spawner: Arc<Executor<'static>>,
         messages: Sender<Message>,
@@ -138,6 +141,7 @@ impl Supervisor {
             has_node_id_changed: false,
             starts: 0,
             switch,
+            node_hosts,
             network_ready_tasks: BTreeSet::new(),
             limit_problems: ShareProblem::default(),
             disk_usage_watcher: None,

@@ -2,6 +2,7 @@
 //! root, and fail on a machine that cannot run containers.
 
 mod address;
+mod changes;
 mod copies;
 mod device;
 mod disks;

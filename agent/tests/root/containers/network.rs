@@ -18,13 +18,13 @@ use std::{
 use testkit::wait::{BOUND, until};
 
 /// The address of a simulated second machine, which is directly connected to the node.
-const OTHER: &str = "198.51.100.2";
-const NODE: &str = "198.51.100.1";
+pub const OTHER: &str = "198.51.100.2";
+pub const NODE: &str = "198.51.100.1";
 /// The second machine's address as a private caller.
 const PRIVATE: &str = "192.168.9.2";
 
 /// Connects the node with another machine.
-fn neighbour(ground: &Ground) -> Network {
+pub fn neighbour(ground: &Ground) -> Network {
     let other = Network::new();
     let cable = format!("ip link add wire type veth peer name wire netns {}", other.id());
     ground.network.text(&format!(
@@ -39,19 +39,19 @@ fn neighbour(ground: &Ground) -> Network {
 }
 
 /// A server that answers with the visitor's address.
-fn server(number: u64, ports: Vec<PortSpec>) -> TaskOrder {
+pub fn server(number: u64, ports: Vec<PortSpec>) -> TaskOrder {
     let script = "mkdir -p /www/cgi-bin; printf '#!/bin/sh\\necho; echo visitor $REMOTE_ADDR at \
                   $HOSTNAME' >/www/cgi-bin/who; chmod 755 /www/cgi-bin/who; exec httpd -f -p 80 \
                   -h /www";
     order(number, &["sh", "-c", script], |spec, _| spec.ports = ports)
 }
 
-fn at(address: &str, port: u16) -> SocketAddr {
+pub fn at(address: &str, port: u16) -> SocketAddr {
     SocketAddr::new(address.parse().expect("an address"), port)
 }
 
 /// Waits for the first answer of a server.
-fn answer(network: &Network, address: &str, port: u16) -> String {
+pub fn answer(network: &Network, address: &str, port: u16) -> String {
     until("an answer", BOUND, || network.page(at(address, port)))
 }
 

@@ -165,6 +165,8 @@ pub struct Ground {
     /// The user that the runner runs as. `None`: root.
     pub person: Option<Person>,
     pub volumes_device: Option<String>,
+    /// The file that the runner sees as /etc/resolv.conf. `None`: the machine's.
+    pub resolv_conf: Option<PathBuf>,
 }
 
 impl Ground {
@@ -187,6 +189,7 @@ impl Ground {
             node,
             person,
             volumes_device: None,
+            resolv_conf: None,
         }
     }
 
@@ -201,15 +204,16 @@ impl Ground {
 
     /// Builds the command that runs `discod runner` as this node's user.
     fn runner_command(&self) -> Command {
-        let mut command = match &self.person {
-            None => self.network.command(env!("CARGO_BIN_EXE_discod")),
-            Some(Person(name)) => {
-                let mut command = self.network.command("setpriv");
-                command
-                    .args(["--reuid", name, "--regid", name, "--init-groups"])
-                    .arg(self.path().join("discod"));
-                command
-            }
+        let mut command = self.network.command("env");
+        if let Some(file) = &self.resolv_conf {
+            let script = r#"mount --bind "$0" /etc/resolv.conf && exec "$@""#;
+            command.args(["unshare", "--mount", "sh", "-c", script]).arg(file);
+        }
+        match &self.person {
+            None => command.arg(env!("CARGO_BIN_EXE_discod")),
+            Some(Person(name)) => command
+                .args(["setpriv", "--reuid", name, "--regid", name, "--init-groups"])
+                .arg(self.path().join("discod")),
         };
         command.arg("runner");
         command

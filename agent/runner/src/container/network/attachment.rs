@@ -9,7 +9,7 @@ use super::{
     switch::{ConnectedContainer, SharedSwitch, Switch},
     tables,
     tables::{AllowedSources, PortMapping},
-    veth::{GATEWAY, HostInterface, interface_name},
+    veth::{self, GATEWAY, HostInterface, interface_name},
 };
 use crate::{
     container::{
@@ -192,6 +192,24 @@ pub(crate) fn reconnect(folder: &Path, rebuild_all: bool) -> io::Result<()> {
     Ok(())
 }
 
+/// Gives IPv6 to the running containers that are connected straight to the machine, if the node has
+/// come to depend on it since their start. `folder` has the task records.
+pub(crate) fn add_ipv6_outside_switch(folder: &Path) -> io::Result<()> {
+    for task in all_in(folder)? {
+        let Some(interface) = host_interface_of(&task) else { continue };
+        let (Some(ip_6), Ok(network)) = (interface.address_6, network_of(task.pid)) else {
+            continue;
+        };
+        if task.process().alive()? && veth::awaits_ipv6(&network, interface.address, ip_6) {
+            // Install the rules for IPv6 first, so that no packet passes unfiltered.
+            reconnect(folder, false)?;
+            interface.open_ipv6()?;
+            veth::add_ipv6(&network, ip_6)?;
+        }
+    }
+    Ok(())
+}
+
 /// Returns the machine's end of the task's veth pair, if the task's container is connected straight
 /// to the machine.
 fn host_interface_of(task: &TaskFile) -> Option<HostInterface> {
@@ -206,7 +224,7 @@ pub(in crate::container) fn wants_ipv6(order: &TaskOrder) -> bool {
     order.spec.container_options().is_some_and(|options| options.ipv6.is_some())
 }
 
-fn options_of(order: &TaskOrder) -> NetworkOptions {
+pub(in crate::container) fn options_of(order: &TaskOrder) -> NetworkOptions {
     order
         .spec
         .container

@@ -6,6 +6,7 @@
 
 use crate::{
     container::netlink::{
+        namespace::inside,
         routes::{
             LOOPBACK, NEW_RULE, address, address_in_subnet, create_veth_pair, index_of,
             prohibit_route, route, route_in, up,
@@ -196,10 +197,39 @@ fn keep_routes() -> io::Result<()> {
 /// Whether containers need IPv6: other nodes reach this node over IPv6, or its only default route
 /// is an IPv6 route.
 fn needs_ipv6(host: IpAddr) -> bool {
+    host.is_ipv6() || has_only_ipv6_route()
+}
+
+/// Whether the machine has a default route for IPv6, and none for IPv4.
+pub(crate) fn has_only_ipv6_route() -> bool {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
-    host.is_ipv6()
-        || !has_default_route(&read("/proc/net/route"))
-            && has_ipv6_default_route(&read("/proc/net/ipv6_route"))
+    !has_default_route(&read("/proc/net/route"))
+        && has_ipv6_default_route(&read("/proc/net/ipv6_route"))
+}
+
+/// Whether the running container with this `network` and the address `ip` lacks `ip_6`, and should
+/// get it. It should not if it has turned IPv6 off, or if its MTU is too small for IPv6. Nor should
+/// it if it has made an interface of its own: a new default route would lead around a VPN's tunnel.
+pub(super) fn awaits_ipv6(network: &File, ip: Ipv4Addr, ip_6: Ipv6Addr) -> bool {
+    let examine = || {
+        // With too small an MTU, this file is missing.
+        let is_enabled =
+            fs::read_to_string("/proc/sys/net/ipv6/conf/eth0/disable_ipv6")?.trim() == "0";
+        let addresses = interface_addresses()?;
+        let has = |wanted: IpAddr| addresses.iter().any(|(_, address)| *address == wanted);
+        let has_own_interface = addresses.iter().any(|(name, _)| name != "lo" && name != "eth0");
+        // The check for `ip` proves that this is the container's network.
+        Ok(is_enabled && !has_own_interface && has(ip.into()) && !has(ip_6.into()))
+    };
+    inside(network, examine).unwrap_or(false)
+}
+
+/// Gives the running container with this `network` the address `ip_6`, and a default route for it.
+pub(super) fn add_ipv6(network: &File, ip_6: Ipv6Addr) -> io::Result<()> {
+    inside(network, || {
+        block_metadata_6()?;
+        configure_ipv6(index_of("eth0")?, ip_6)
+    })
 }
 
 /// Returns the IPv6 addresses of this thread's network, without loopback and link-local ones.
@@ -276,16 +306,20 @@ pub(super) fn configure_eth0(
             route(index, anywhere, Some(GATEWAY.into())),
         ],
     )?;
-    if let Some(ip) = ip_6 {
-        send_requests(
-            ROUTE_PROTOCOL,
-            &[
-                address(index, ip.into()),
-                route(index, Ipv6Addr::UNSPECIFIED.into(), Some(GATEWAY_6.into())),
-            ],
-        )?;
+    if let Some(ip_6) = ip_6 {
+        configure_ipv6(index, ip_6)?;
     }
     Ok(index)
+}
+
+/// Gives the interface `index` the address `ip_6`, and the default route for IPv6.
+fn configure_ipv6(index: u32, ip_6: Ipv6Addr) -> io::Result<()> {
+    let default_route = route(index, Ipv6Addr::UNSPECIFIED.into(), Some(GATEWAY_6.into()));
+    send_requests(ROUTE_PROTOCOL, &[address(index, ip_6.into()), default_route])
+}
+
+fn block_metadata_6() -> io::Result<()> {
+    send_requests(ROUTE_PROTOCOL, &METADATA_6.map(|address| prohibit_route(address.into())))
 }
 
 /// Sets up a container's network from inside its namespace: loopback, the addresses `ip` and `ip_6`
@@ -313,7 +347,7 @@ pub(in crate::container) fn configure(
     send_requests(ROUTE_PROTOCOL, &[prohibit_route(METADATA.into())])?;
     allow_dns_at_metadata_address(index, Some(GATEWAY.into()));
     if ip_6.is_some() {
-        send_requests(ROUTE_PROTOCOL, &METADATA_6.map(|address| prohibit_route(address.into())))?;
+        block_metadata_6()?;
     }
     Ok(index)
 }

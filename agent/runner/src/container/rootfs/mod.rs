@@ -11,4 +11,5 @@ mod kernel_mounts;
 pub(super) mod local_parts;
 mod missing_files;
 pub(super) mod mounts;
+pub(crate) mod resolv_conf;
 pub(super) mod root;

@@ -17,7 +17,7 @@ use super::{
     traffic,
 };
 use crate::container::netlink::{
-    namespace::{inside, on_own_thread},
+    namespace::{inside, network_of, on_own_thread},
     routes,
     routes::{LOOPBACK, index_of},
     socket::{self, ROUTE_PROTOCOL, send_requests, send_requests_on},
@@ -113,8 +113,9 @@ struct Record {
     /// Set without root: the node's address on its machine.
     #[n(7)]
     relay_host: Option<IpAddr>,
-    /// Set once the uplink has got IPv6 for a container with the option `ipv6`. Unlike with
-    /// `has_ipv6`, other containers get no IPv6, and no port is forwarded over it.
+    /// Set if the uplink has got IPv6 after the switch was made. Without `has_ipv6`, no port is
+    /// forwarded over it, and a container gets IPv6 only with the option `ipv6`, or if the machine
+    /// has no other way out.
     #[n(8)]
     has_outgoing_ipv6: Option<bool>,
 }
@@ -265,15 +266,17 @@ impl SwitchNamespace {
         self.record.has_ipv6
     }
 
-    /// Gives the uplink IPv6, for the connections that containers make, and saves that in the
-    /// switch's record in `folder`. `install_rules` runs first, so that no packet passes unfiltered.
-    /// After a failure, the switch works on with IPv4 alone.
-    pub(super) fn add_outgoing_ipv6(
+    /// Gives the uplink IPv6, and saves that in the switch's record in `folder`. It serves only the
+    /// connections that containers make, unless `forwards_ports`. `install_rules` runs first, so that
+    /// no packet passes unfiltered. After a failure, the switch works on as before.
+    pub(super) fn add_ipv6(
         &mut self,
         folder: &Path,
+        forwards_ports: bool,
         install_rules: impl FnOnce(&SwitchNamespace) -> io::Result<()>,
     ) -> io::Result<()> {
-        self.record.has_outgoing_ipv6 = Some(true);
+        let before = (self.record.has_ipv6, self.record.has_outgoing_ipv6);
+        (self.record.has_ipv6, self.record.has_outgoing_ipv6) = (forwards_ports, Some(true));
         let uplink = self.uplink();
         let configure_switch = || {
             enable_ipv6()?;
@@ -287,24 +290,50 @@ impl SwitchNamespace {
             .and_then(|()| inside(&self.network, configure_switch))
             .and_then(|()| self.record.write(folder));
         if result.is_err() {
-            self.record.has_outgoing_ipv6 = None;
+            (self.record.has_ipv6, self.record.has_outgoing_ipv6) = before;
         }
         result
     }
 
-    /// Routes the containers' outgoing IPv6 packets to the machine, as soon as it has an IPv6
-    /// address. Until then the switch refuses them at once. The machine could not do that, because
-    /// an error from its link-local address is not forwarded to the container.
+    /// Routes the containers' outgoing IPv6 packets to the machine while it has an IPv6 address.
+    /// Otherwise the switch refuses them at once. The machine could not do that, because an error
+    /// from its link-local address is not forwarded to the container.
     pub(super) fn route_outgoing_ipv6(&self) -> io::Result<()> {
-        if self.record.has_outgoing_ipv6.is_none() || veth::routable_addresses_6().next().is_none()
-        {
+        if self.record.has_outgoing_ipv6.is_none() {
             return Ok(());
         }
+        let has_address = veth::routable_addresses_6().next().is_some();
         inside(&self.network, || {
             let anywhere = Ipv6Addr::UNSPECIFIED.into();
+            if !has_address {
+                // Ignore an error: usually there is no such route.
+                let _ = send_requests(ROUTE_PROTOCOL, &[routes::delete_route(anywhere)]);
+                return Ok(());
+            }
             let route = routes::route(index_of(UPLINK)?, anywhere, Some(GATEWAY_6.into()));
             send_requests(ROUTE_PROTOCOL, &[route])
         })
+    }
+
+    /// Gives IPv6 to the running container with the process `pid` and this `address`, unless it has
+    /// IPv6 or cannot use it. Does nothing if the uplink has no IPv6.
+    pub(super) fn add_ipv6_to_container(&self, pid: u32, address: Ipv4Address) -> io::Result<()> {
+        let (Some(ip_6), Ok(container)) = (self.address_6(address), network_of(pid)) else {
+            return Ok(());
+        };
+        if !veth::awaits_ipv6(&container, address.ip(), ip_6) {
+            return Ok(());
+        }
+        inside(&self.network, || {
+            let mut name = format!("{TASKS}{pid}");
+            if index_of(&name).is_err() {
+                name = format!("{INTERNAL}{pid}");
+            }
+            // The interface may be older than the switch's IPv6.
+            enable_ipv6_on(&name)?;
+            route_ipv6_to_container(index_of(&name)?, ip_6)
+        })?;
+        veth::add_ipv6(&container, ip_6)
     }
 
     /// Opens a new queue of the switch's TUN device, through which `discod links` carries packets
@@ -355,7 +384,8 @@ impl SwitchNamespace {
     }
 
     /// Connects the network namespace `container` to the switch, replacing any earlier connection.
-    /// `pid` makes the interface's name unique. `wants_ipv6` is the container's option `ipv6`.
+    /// `pid` makes the interface's name unique. With `wants_ipv6`, the container gets IPv6 if the
+    /// uplink has it.
     ///
     /// The container has the whole range as its subnet, although the switch routes all its packets.
     /// So both ends of the pair have the same hardware address and use no ARP, which makes each end
@@ -402,14 +432,7 @@ impl SwitchNamespace {
                 ROUTE_PROTOCOL,
                 &[routes::disable_arp(index), routes::route(index, address.ip().into(), None)],
             )?;
-            let Some(ip_6) = address_6 else { return Ok(()) };
-            send_requests(
-                ROUTE_PROTOCOL,
-                &[
-                    routes::address(index, GATEWAY_6.into()),
-                    routes::route(index, ip_6.into(), None),
-                ],
-            )
+            address_6.map_or(Ok(()), |ip_6| route_ipv6_to_container(index, ip_6))
         })?;
 
         inside(container, || {
@@ -428,6 +451,14 @@ impl SwitchNamespace {
             send_requests(ROUTE_PROTOCOL, &[name_server_route])
         })
     }
+}
+
+/// Makes the switch's interface `index` the gateway of the container with the address `ip_6`.
+fn route_ipv6_to_container(index: u32, ip_6: Ipv6Addr) -> io::Result<()> {
+    send_requests(
+        ROUTE_PROTOCOL,
+        &[routes::address(index, GATEWAY_6.into()), routes::route(index, ip_6.into(), None)],
+    )
 }
 
 /// Bind-mounts the switch's `network` namespace at the path from its `record`, which keeps it alive
@@ -549,20 +580,17 @@ fn bring_up_tun() -> io::Result<()> {
     send_requests(ROUTE_PROTOCOL, &[routes::queue_length(index, WAITING_MAX), routes::up(index)])
 }
 
-/// Turns on IPv6 and its forwarding in this network namespace. Turns off duplicate address
-/// detection, so that new addresses work at once.
+/// Turns on IPv6 and its forwarding in this network namespace, also for future interfaces.
 fn enable_ipv6() -> io::Result<()> {
     set("ipv6/conf/all/forwarding", "1")?;
-    for name in [
-        "default/accept_dad",
-        "eth0/accept_dad",
-        "default/disable_ipv6",
-        "eth0/disable_ipv6",
-        "lo/disable_ipv6",
-    ] {
-        set(&format!("ipv6/conf/{name}"), "0")?;
-    }
-    Ok(())
+    ["default", UPLINK, "lo"].into_iter().try_for_each(enable_ipv6_on)
+}
+
+/// Turns on IPv6 for one interface. Turns off duplicate address detection, so that new addresses
+/// work at once.
+fn enable_ipv6_on(interface: &str) -> io::Result<()> {
+    set(&format!("ipv6/conf/{interface}/accept_dad"), "0")?;
+    set(&format!("ipv6/conf/{interface}/disable_ipv6"), "0")
 }
 
 /// Creates a veth pair as a substitute for the TUN device. Some machines keep /dev/net/tun for

@@ -42,7 +42,7 @@ use disco_model::{
     },
     services::task::TaskNumber,
 };
-use disco_os::{syscall::ProcessHandle, user_namespace::is_rootless};
+use disco_os::{own_address::is_own, syscall::ProcessHandle, user_namespace::is_rootless};
 use rustix::net::SocketType;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -106,7 +106,7 @@ impl SharedSwitch {
         self.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(in crate::container) fn lock(&self) -> MutexGuard<'_, Switch> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Switch> {
         self.switch.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -175,6 +175,8 @@ pub(crate) struct Switch {
     /// Each task's ports that only the node's own programs may use, as in the last `SwitchOrder`.
     closed_ports: BTreeMap<TaskNumber, Vec<u16>>,
     nodes: Vec<AddressRange>,
+    /// The address at which other nodes reach this node now, if it is known and the machine has it.
+    host: Option<IpAddr>,
     trouble: SwitchProblem,
 }
 
@@ -225,13 +227,13 @@ impl Switch {
         self.get_or_create_namespace(plug.address.range(), host)?;
         // A container that cannot have IPv6 starts without it.
         let ipv6_error = if plug.wants_ipv6 { self.prepare_ipv6(options).err() } else { None };
-        self.namespace()?.plug_in(
-            &network_of(plug.pid)?,
-            plug.pid,
-            plug.address,
-            options,
-            plug.wants_ipv6 && ipv6_error.is_none(),
-        )?;
+        let gets_ipv6 = if plug.wants_ipv6 {
+            ipv6_error.is_none()
+        } else {
+            options.mtu.is_none_or(|mtu| mtu >= MTU_MIN_6) && veth::has_only_ipv6_route()
+        };
+        let network = network_of(plug.pid)?;
+        self.namespace()?.plug_in(&network, plug.pid, plug.address, options, gets_ipv6)?;
         self.exited_addresses.remove(&plug.address);
         self.containers.insert(task, plug);
         let advice = self.repair_rules()?;
@@ -246,16 +248,42 @@ impl Switch {
         if options.mtu.is_some_and(|mtu| mtu < MTU_MIN_6) {
             return Err(io::Error::other(format!("`mtu` must be at least {MTU_MIN_6}")));
         }
-        if self.namespace()?.uplink().address_6.is_some() {
+        let forwards_ports = false;
+        self.add_ipv6_to_uplink(forwards_ports)
+    }
+
+    /// Makes the switch carry IPv6 for the connections that containers make, and with
+    /// `forwards_ports` also for the node's ports. Does nothing if it does so already.
+    fn add_ipv6_to_uplink(&mut self, forwards_ports: bool) -> io::Result<()> {
+        let has_outgoing_ipv6 = self.namespace()?.uplink().address_6.is_some();
+        if self.has_ipv6() || (has_outgoing_ipv6 && !forwards_ports) {
             return Ok(());
         }
         // Install the current forwards again, now with the tables for IPv6.
         self.open_ports()?;
         let forwards = self.installed_forwards.as_deref().unwrap_or_default();
         let namespace = self.namespace.as_mut().ok_or(ErrorKind::NotConnected)?;
-        namespace.add_outgoing_ipv6(&self.folder, |namespace| {
+        namespace.add_ipv6(&self.folder, forwards_ports, |namespace| {
             port_mappings::open(namespace, forwards, Some(forwards), &self.nodes)
         })
+    }
+
+    /// Gives the running containers IPv6, because the node has come to depend on it. That opens no
+    /// port, unless `forwards_ports`, which is for a node that others reach over IPv6.
+    ///
+    /// # Errors
+    /// The last error, after all containers have been tried.
+    pub(crate) fn add_ipv6_to_containers(&mut self, forwards_ports: bool) -> io::Result<()> {
+        if !self.exists() {
+            return Ok(());
+        }
+        self.add_ipv6_to_uplink(forwards_ports)?;
+        let namespace = self.namespace()?;
+        let mut result = Ok(());
+        for container in self.containers.values() {
+            result = namespace.add_ipv6_to_container(container.pid, container.address).and(result);
+        }
+        result
     }
 
     /// Registers a container that an earlier runner has started. If that runner's switch has
@@ -289,6 +317,7 @@ impl Switch {
             remove(&self.folder);
             *self = Switch {
                 folder: self.folder.clone(),
+                host: self.host,
                 trouble: self.trouble.clone(),
                 ..Switch::default()
             };
@@ -318,8 +347,10 @@ impl Switch {
     }
 
     /// Opens the ports whose address the machine has got, and closes those whose address it has
-    /// lost.
-    pub(crate) fn follow_addresses(&mut self) -> io::Result<()> {
+    /// lost. Moves the private ports to `host`, the address at which other nodes reach this node, if
+    /// the machine has that address.
+    pub(crate) fn follow_addresses(&mut self, host: Option<IpAddr>) -> io::Result<()> {
+        self.host = host.filter(|host| is_own(*host));
         // After a failure, `repair_rules` tries again and records the problem for the status.
         self.open_ports().or_else(|_| self.repair_rules().map(drop))
     }
@@ -548,7 +579,13 @@ impl Switch {
         for (task, container) in self.containers.iter().rev() {
             for mapping in &container.mappings {
                 // Who may connect to the port can have changed since the task started.
-                let mapping = self.with_current_access(task, mapping);
+                let mut mapping = self.with_current_access(task, mapping);
+                // So can the node's address, at which a private port is open.
+                if mapping.callers != AllowedSources::Everybody
+                    && let Some(host) = self.host
+                {
+                    mapping.address = host;
+                }
                 let task_addresses = vec![container.address];
                 forwards.push((mapping, task_addresses));
             }

@@ -13,7 +13,11 @@ mod uploads;
 pub(crate) use attach::create_mount_point;
 pub(super) use attach::is_harmless_device;
 pub(crate) use bind::protected_folders;
-pub(in crate::container) use {attach::attach, fill::fill, open::open};
+pub(in crate::container) use {
+    attach::attach,
+    fill::fill,
+    open::{open, open_in_writable_layer},
+};
 
 use crate::{
     container::{

@@ -29,7 +29,13 @@ use rustix::{
     fs::{AtFlags, Mode, OFlags, ResolveFlags, openat2, statat},
     io::Errno,
 };
-use std::{collections::BTreeMap, fs::File, io, os::fd::OwnedFd, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io,
+    os::fd::OwnedFd,
+    path::{Path, PathBuf},
+};
 
 /// Opens the sources of all of a container's mounts, so that they can be filled and attached once
 /// `pivot_root` has hidden the node's files. Creates missing volumes and bind mount folders.
@@ -332,10 +338,18 @@ fn open_socket_folder(host_paths: &HostPaths, task: u64) -> io::Result<OwnedFd> 
     )?)
 }
 
-/// Opens a regular file in a task's writable layer. Follows no symbolic links, because the
-/// container controls these files.
+/// Opens the regular file `path` in the writable layer of `task`.
 fn file_of_task(host_paths: &HostPaths, task: u64, path: &str) -> io::Result<OwnedFd> {
-    let folder = File::open(format!("{}/{task}", host_paths.runner))?;
+    open_in_writable_layer(format!("{}/{task}", host_paths.runner).as_ref(), path)
+}
+
+/// Opens a regular file with `O_PATH` in the writable layer of the task that has `task_folder`.
+/// Follows no symbolic links, because the container controls these files.
+pub(in crate::container) fn open_in_writable_layer(
+    task_folder: &Path,
+    path: &str,
+) -> io::Result<OwnedFd> {
+    let folder = File::open(task_folder)?;
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let path = format!("{UPPER}{path}");
     let file = File::from(openat2(folder, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?);
