@@ -50,7 +50,7 @@ pub use limits::{
 pub use prost::Message;
 pub use request_timeout::request_timeout;
 pub use routes::Routes;
-pub use server::{Listener, serve};
+pub use server::{Listener, TcpSockets, serve};
 pub use source::SourceNetwork;
 pub use standby::{Signal, StandbyLine};
 pub use tls::{

@@ -1,7 +1,11 @@
 //! The sockets on which a node answers: its port, and `control.sock` for callers on the same
 //! machine.
 
-use super::{config::Config, data_dir::DataDir, main_loop::LoopExit};
+use super::{
+    config::{Config, open_port},
+    data_dir::DataDir,
+    main_loop::LoopExit,
+};
 use crate::drivers::api::{Api, NodeHealth};
 use disco_model::base::{ids::NodeId, limits};
 use disco_net::links::Links;
@@ -33,6 +37,7 @@ impl Server {
     /// The port is in use, or the socket's file cannot be created.
     pub(super) fn listen(
         config: &Config,
+        is_device: bool,
         data_dir: &DataDir,
         trust: &Arc<TlsTrust>,
         api: &Arc<Api>,
@@ -69,7 +74,8 @@ impl Server {
             ..server_limits()
         };
 
-        let port = Listener::tcp(config.listen, trust.server_tls())
+        let port = open_port(config, is_device)
+            .map(|sockets| Listener::Tcp(sockets, trust.server_tls()))
             .map_err(|error| ListenError(config.listen.to_string(), error))?;
         let path = data_dir.file("control.sock");
         let socket = Listener::unix(&path)

@@ -5,6 +5,10 @@
 //! decides which connections stay open at each of these stages. Each request carries its
 //! [`Caller`], so that the services can decide what this caller may do.
 
+mod tcp_sockets;
+
+pub use tcp_sockets::TcpSockets;
+
 use std::{
     convert::Infallible,
     io,
@@ -49,7 +53,7 @@ const ACCEPTS_IN_A_ROW: usize = 16;
 /// A socket that callers connect to.
 pub enum Listener {
     /// The node's port, with mutual TLS.
-    Tcp(Async<TcpListener>, Arc<ServerConfig>),
+    Tcp(TcpSockets, Arc<ServerConfig>),
     /// A socket file, without TLS: the kernel says which user connects.
     Unix(Async<UnixListener>),
 }
@@ -61,7 +65,7 @@ impl Listener {
     /// The address is already in use or belongs to another machine, or permission to bind it is
     /// denied.
     pub fn tcp(address: SocketAddr, tls: Arc<ServerConfig>) -> io::Result<Listener> {
-        Ok(Listener::Tcp(Async::<TcpListener>::bind(address)?, tls))
+        Ok(Listener::Tcp(TcpSockets::new(TcpListener::bind(address)?, None)?, tls))
     }
 
     /// Listens on a socket file that only its owner may use. This deletes any socket file that an

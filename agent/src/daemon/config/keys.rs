@@ -29,7 +29,7 @@ pub(crate) const KEYS: &[Key] = &[
     row(
         "listen",
         "IP:PORT",
-        "where this node listens for all connections (default 0.0.0.0:5080, or [::]:5080 if the machine has only IPv6)",
+        "where this node listens for all connections (default: port 5080 of all IPv4 and IPv6 addresses; a device leaves IPv6 out if it has IPv4)",
         "an IP address and a port, like 0.0.0.0:5080 or [::]:5080",
     ),
     row(

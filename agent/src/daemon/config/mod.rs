@@ -7,6 +7,7 @@
 
 mod error;
 mod keys;
+mod port;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -14,6 +15,7 @@ mod values;
 pub use error::ConfigError;
 pub use keys::help;
 pub(crate) use keys::manual;
+pub(crate) use port::open_port;
 
 use super::process::telemetry::LogFilter;
 use disco_model::{
@@ -66,6 +68,8 @@ pub struct Config {
     /// The node's display name. `None`: use the machine's host name.
     pub name: Option<String>,
     pub listen: SocketAddr,
+    /// The user has not set `listen`, so a server listens on the other IP family too.
+    pub has_default_listen: bool,
     pub advertise: Option<String>,
     pub bind_interface: Option<String>,
     /// The nodes to ask when this node joins. Each seed is `host:port`, or the URL of a list of
@@ -254,7 +258,8 @@ fn machine_addresses() -> Vec<(String, IpAddr)> {
 }
 
 /// The default for `listen`: all IPv4 addresses. If the machine has only IPv6 addresses or
-/// advertises an IPv6 address, the default includes all IPv6 addresses too.
+/// advertises an IPv6 address, the default includes all IPv6 addresses too. The node advertises an
+/// address of this family, although a server listens on both.
 fn listens_by_default(advertise: Option<&str>, addresses: &[(String, IpAddr)]) -> SocketAddr {
     let advertises_ipv6 = advertise
         .and_then(|text| text.parse().ok())
@@ -505,6 +510,7 @@ impl Sources {
             await_record: false,
             name: self.take("name", RawValue::name)?,
             listen,
+            has_default_listen: !self.settings.contains_key("listen"),
             advertise,
             bind_interface: self.take("bind_interface", RawValue::interface)?,
             seeds: self.take("seeds", RawValue::seeds)?.unwrap_or_default(),

@@ -201,6 +201,7 @@ pub(super) fn start_node(
     let (script, scripted) = script::open(handle.clone(), node_facts);
     let server = Server::listen(
         &config,
+        identity.is_device,
         &data_dir,
         &keys.trust,
         &api,

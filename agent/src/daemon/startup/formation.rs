@@ -138,8 +138,10 @@ async fn answer_joiners(
         return log::warn!("cannot answer join requests while looking for a cluster: {error}");
     }
     let limits = ServerLimits::default();
-    match Listener::tcp(config.listen, trust.server_tls()) {
-        Ok(port) => {
+    let is_device = false;
+    match crate::daemon::config::open_port(config, is_device) {
+        Ok(sockets) => {
+            let port = Listener::Tcp(sockets, trust.server_tls());
             if let Err(error) =
                 proto::serve(spawner, port, before_join::routes(node, &limits), limits).await
             {

@@ -2,7 +2,7 @@
 //! tests use their own network namespaces, so that they can choose the addresses.
 
 use crate::containers::rig::Network;
-use std::fs;
+use std::{fs, net::TcpListener};
 use testkit::daemon::Daemon;
 
 const FIRST: &str = "originate = true\ncluster_name = \"test\"\nname = \"n1\"\n";
@@ -66,4 +66,74 @@ fn a_machine_with_only_ipv6_needs_no_settings() {
                 .iter()
                 .any(|node| node.address == "[2001:db8::1]:5081" && node.state == "ready")
     });
+}
+
+/// Returns the addresses at which programs in `network` listen on port 5080.
+fn listeners(network: &Network) -> Vec<String> {
+    let sockets = network.text("ss -Hltn sport = 5080");
+    let mut addresses =
+        Vec::from_iter(sockets.lines().filter_map(|line| line.split_whitespace().nth(3)));
+    addresses.sort_unstable();
+    addresses.into_iter().map(str::to_owned).collect()
+}
+
+#[test]
+fn a_server_listens_on_both_families_unless_listen_is_set_and_advertises_ipv4() {
+    let both = ["0.0.0.0:5080", "[::]:5080"];
+    for (setup, listen, expected) in [
+        ("ip addr add 2001:db8::1/64 dev wire nodad", None, &both[..]),
+        ("echo 1 >/proc/sys/net/ipv6/bindv6only", None, &both),
+        ("echo 1 >/proc/sys/net/ipv6/conf/all/disable_ipv6", None, &both),
+        ("ip addr add 2001:db8::1/64 dev wire nodad", Some("0.0.0.0:5080"), &both[..1]),
+    ] {
+        let network = Network::new();
+        network.text(&format!(
+            "ip link add wire up type veth peer name end && ip addr add 198.51.100.1/24 dev wire \
+             && {setup}"
+        ));
+        let mut node = unplaced(&network, listen, FIRST);
+        node.start();
+        node.until("the node leads", |status| {
+            status.leader.is_some() && status.nodes[0].address == "198.51.100.1:5080"
+        });
+        assert_eq!(listeners(&network), expected, "{setup}");
+    }
+}
+
+#[test]
+fn a_server_starts_although_another_program_has_its_port_for_ipv6() {
+    let network = Network::new();
+    network.text(
+        "ip link add wire up type veth peer name end && ip addr add 198.51.100.1/24 dev wire",
+    );
+    let _other = network.inside(|| TcpListener::bind("[::1]:5080").expect("the port is free"));
+    let mut node = unplaced(&network, None, FIRST);
+    node.start();
+    node.until("the node leads", |status| status.leader.is_some());
+    node.until_it_says("cannot listen on [::]:5080, but only on 0.0.0.0:5080");
+}
+
+#[test]
+fn a_device_joins_over_ipv6_and_listens_only_on_ipv4() {
+    let (network, shop) = (Network::new(), Network::new());
+    network.text(&format!("ip link add wire up type veth peer name wire netns {}", shop.id()));
+    for (machine, number) in [(&network, 1), (&shop, 2)] {
+        machine.text(&format!(
+            "ip link set wire up && ip addr add 198.51.100.{number}/24 dev wire && ip addr add \
+             2001:db8::{number}/64 dev wire nodad"
+        ));
+    }
+    let mut server = unplaced(&network, None, FIRST);
+    server.start();
+    server.until("the node leads", |status| status.leader.is_some());
+    let joining = format!(
+        "name = \"shop\"\ntoken = \"{}\"\nseeds = [\"[2001:db8::1]:5080\"]\n",
+        server.token("device")
+    );
+    let mut device = unplaced(&shop, None, &joining);
+    device.start();
+    server.until("the device is ready", |status| {
+        status.nodes.iter().any(|node| node.is_device() && node.state == "ready")
+    });
+    assert_eq!(listeners(&shop), ["0.0.0.0:5080"]);
 }

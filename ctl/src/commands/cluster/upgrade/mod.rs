@@ -23,7 +23,7 @@ use crate::{
         prompt::ask,
     },
 };
-use disco_model::cluster::program::HOW_TO_UPGRADE;
+use disco_model::cluster::{node::PORT, program::HOW_TO_UPGRADE};
 use node::{Target, end_trial, program_status, replace};
 use proto::{
     states::NodeState,
@@ -31,6 +31,7 @@ use proto::{
 };
 use std::{
     collections::BTreeMap,
+    net::SocketAddr,
     path::PathBuf,
     rc::Rc,
     time::{Duration, Instant},
@@ -87,6 +88,13 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
         (!running.on_trial, running.runner.is_empty() || running.runner == running.sha256)
     });
 
+    if !args.back
+        && let Some(warning) =
+            ipv6_warning(inspected.iter().map(|(node, it)| (*node, &*it.version)))
+    {
+        session.out.say(warning);
+    }
+
     let mut reached_nodes: Vec<&v1::Node> = inspected.iter().map(|(node, _)| *node).collect();
     let Plan { steps, mut runner_programs, trials_ended } =
         plan(&mut session, &progress, &mut programs, inspected, &args).await?;
@@ -130,6 +138,29 @@ fn check_release(name: &str, version: &str) -> Result<(), Failure> {
         .coded(ErrorCode::own("too_old"))
         .because(format!("node {name} runs a release before 0.4.0"))
         .hint(HOW_TO_UPGRADE))
+}
+
+/// Returns the warning that the upgrade opens the nodes' port over IPv6, if one of the `servers` has a
+/// version before 0.5.0. A node at a loopback address listens only there, and one at an IPv6 address
+/// listens on IPv6 already.
+fn ipv6_warning<'a>(servers: impl Iterator<Item = (&'a v1::Node, &'a str)>) -> Option<String> {
+    let mut names = Vec::new();
+    for (node, version) in servers {
+        let ip = node.address.parse::<SocketAddr>().ok().map(|address| address.ip());
+        let is_unaffected = ip.is_some_and(|ip| ip.is_loopback() || ip.is_ipv6());
+        if release_number(version).starts_with(&[0, 4]) && !is_unaffected {
+            names.push(crate::terminal::text::plain(&node.name));
+        }
+    }
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "warning: with this upgrade, port {PORT} also listens on IPv6 on {}, unless `listen` is \
+         set; if your firewall filters only IPv4, add a rule for IPv6, or set `listen = \
+         \"0.0.0.0:{PORT}\"` in /etc/disco/disco.toml and restart disco.service",
+        names.join(", ")
+    ))
 }
 
 /// Returns the numbers of a version like `0.2.0 (commit, target)`.
@@ -455,5 +486,21 @@ mod tests {
         let status = v1::Status { nodes, ..Default::default() };
         let order: Vec<&str> = in_order(&status).iter().map(|node| node.name.as_str()).collect();
         assert_eq!(order, ["n4", "n6", "n2", "n1"]);
+    }
+
+    #[test]
+    fn only_servers_that_begin_to_listen_on_ipv6_are_named() {
+        let warning = |address: &str, version| {
+            let node =
+                v1::Node { name: "n1".into(), address: address.into(), ..Default::default() };
+            ipv6_warning([(&node, version)].into_iter())
+        };
+        for address in ["203.0.113.7:5080", "fleet.example.org:5080"] {
+            let text = warning(address, "0.4.0 (5000ba0dc, x86_64)").expect("a warning");
+            assert!(text.contains("port 5080 also listens on IPv6 on n1"), "{text}");
+        }
+        assert_eq!(warning("203.0.113.7:5080", "0.5.0 (64baf424d, x86_64)"), None);
+        assert_eq!(warning("127.64.0.1:5080", "0.4.0"), None);
+        assert_eq!(warning("[2001:db8::1]:5080", "0.4.0"), None);
     }
 }
