@@ -5,6 +5,7 @@
 //! unsupported field is an error if the service would not work without it. If the service would
 //! still work, but differently, the field causes only a warning.
 
+mod balena;
 pub(crate) mod build;
 mod check;
 mod container;
@@ -165,6 +166,12 @@ const FIELDS: &[(&str, Effect)] = &[
     ("tmpfs", Read),
     ("tty", Read),
     ("ulimits", Read),
+    (
+        "umask",
+        Refused(
+            "a container starts with 0022; change it in the command, like `sh -c 'umask 027 && exec app'`",
+        ),
+    ),
     ("use_api_socket", Refused("mount /var/run/docker.sock")),
     ("user", Read),
     ("userns_mode", Warned("containers use the user namespace of their node")),
@@ -315,6 +322,7 @@ pub(crate) fn declare<'a>(
     ports::read(&mut service)?;
     mounts::read(&mut service)?;
     files::read(&mut service)?;
+    balena::warn_of_labels(&service);
     container_options::read(&mut service)?;
     health::read(&mut service)?;
     develop::read(&mut service);

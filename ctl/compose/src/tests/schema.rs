@@ -1,8 +1,8 @@
 //! Checks that each field in the Compose schema is converted, warned of or refused by name.
 //!
 //! `schema.txt` has the names of `schema/compose-spec.json` in github.com/compose-spec/compose-go,
-//! as of July 2026, and the later top-level `jobs`. It leaves out what is inside a field that is
-//! warned of or refused as a whole.
+//! as of July 2026, and the later `umask` and top-level `jobs`. It leaves out what is inside a field
+//! that is warned of or refused as a whole.
 //!
 //! A line `@ PATH` begins the fields of one object. It continues with the fields of a service, and
 //! after ` | ` with top-level fields, in which `FIELD` marks the place of the object's fields. Each
