@@ -49,6 +49,10 @@ const ENDINGS: &str = "alloy bak bash cer cfg cnf conf config crt css csv db der
                        log lua md mjs ovpn p12 pem pfx php pid png properties pub py rb rules \
                        secret sh sock sql sqlite sqlite3 svg tar template tmpl toml tpl \
                        truststore ts txt vcl xml yaml yml zip";
+/// Well-known files without an extension. Other names that end in `file`, like `profile`, may be
+/// folders.
+const FILE_NAMES: &str = "Caddyfile Containerfile Corefile Dockerfile Gemfile Jenkinsfile Makefile \
+                          Modelfile Pipfile Procfile Rakefile";
 
 #[derive(Default)]
 pub struct LocalFiles {
@@ -492,13 +496,15 @@ fn hide_key_folders(project_folder: &Path, mounted: &Path, list: &mut FileList) 
 /// `disco` reports an error. Docker, in contrast, would create a folder there, and the program in
 /// the container would fail for no obvious reason.
 fn is_named_like_a_file(path: &str) -> bool {
+    let name = Path::new(path).file_name().and_then(|name| name.to_str()).unwrap_or_default();
     // `.env` counts as an extension, but `.config` and `.log` alone are taken for folders.
-    let ending = Path::new(path)
-        .file_name()
-        .and_then(|name| name.to_str()?.rsplit_once('.'))
-        .filter(|(stem, ending)| !stem.is_empty() || !["config", "log"].contains(ending));
-    ending.is_some_and(|(_, ending)| ENDINGS.split_whitespace().any(|listed| listed == ending))
-        || path.ends_with("file")
+    let has_file_ending = ![".config", ".log"].contains(&name)
+        && name
+            .rsplit_once('.')
+            .is_some_and(|(_, ending)| ENDINGS.split_whitespace().any(|it| it == ending));
+    // A well-known name may have a prefix, as in `dev.Caddyfile`.
+    let last_word = name.rsplit(['.', '-', '_']).next().unwrap_or(name);
+    has_file_ending || FILE_NAMES.split_whitespace().any(|it| it.eq_ignore_ascii_case(last_word))
 }
 
 /// Returns the error for a missing mount source. `declared_in` is the file that declares the mount.
@@ -535,6 +541,10 @@ mod tests {
                 ("./.config", false),
                 ("./example.org", false),
                 ("./v1.12", false),
+                ("./dev.Caddyfile", true),
+                ("./volumes/mosquitto/pwfile", false),
+                ("./firefox/Profile", false),
+                ("./file", false),
             ],
         ]
         .concat();
