@@ -158,6 +158,25 @@ fn an_upgrade_decides_the_placements_of_older_services() {
 }
 
 #[test]
+fn the_plan_says_once_for_each_reason_that_services_may_run_on_devices() {
+    let cluster = Cluster::with_devices(1);
+    let services = [("a", "kind"), ("b", "kind"), ("c", "site"), ("d", "kind")]
+        .map(|(name, key)| (name.into(), labelled(global("a"), key, "device")));
+    let declared = Declaration { services: services.into(), ..Declaration::default() };
+    let lines =
+        plan::changes(&cluster.state, &ProjectName::FIRST, &declared, &ModuleSet::default(), false);
+    let reasons = lines.iter().map(|line| {
+        let detail = line.detail();
+        detail.split_once("it may run on devices, ").map(|(_, reason)| reason.to_owned())
+    });
+    let because = |rest| Some(format!("because no server has the label {rest}"));
+    assert_eq!(
+        Vec::from_iter(reasons),
+        [because("kind=device, and so may b, d"), None, because("site=device"), None]
+    );
+}
+
+#[test]
 fn the_plan_says_whether_a_new_placement_selects_devices() {
     let mut cluster = Cluster::with_devices(1);
     cluster.label(1, "disk", "ssd");

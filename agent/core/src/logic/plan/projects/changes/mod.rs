@@ -32,7 +32,7 @@ use disco_model::{
     services::{service::ServiceSpec, service_record::ServiceRecord},
     volumes::local_volumes::VolumeMerge,
 };
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Lists what applying `declaration` would change in `project`, for `disco plan`. The cluster's
 /// options, the services and the keys are matched by name.
@@ -89,6 +89,7 @@ pub(crate) fn changes_with_summary(
         secrets,
         merges,
         data_notes,
+        device_notes: placement::device_notes(state, project, declaration),
     };
 
     let mut summary = PlanSummary::default();
@@ -159,6 +160,7 @@ struct ServiceComparison<'a> {
     secrets: &'a SecretChanges,
     merges: &'a [VolumeMerge],
     data_notes: DataNotes<'a>,
+    device_notes: BTreeMap<&'a str, String>,
 }
 
 impl ServiceComparison<'_> {
@@ -333,7 +335,7 @@ impl ServiceComparison<'_> {
 
         // Begin with the access that the service gains, such as open ports and privileges.
         let mut notes = exposure::gained_access_notes(project, old_spec, spec, self.files);
-        notes.extend(placement::device_note(state, name, spec).map(Note::from));
+        notes.extend(self.device_notes.get(name).cloned().map(Note::from));
         notes.extend(self.missing_secret_note(spec).map(Note::from));
         notes.extend(reach::reach_note(state, project, self.declaration, name).map(Note::from));
         notes.extend(earlier_data_note(state, project, new_volumes).map(Note::from));
