@@ -12,6 +12,8 @@ pub use toml::Table;
 
 pub const USER: &str = "disco";
 pub const DATA_DIR: &str = "/var/lib/disco";
+/// The runner's folder, which has the volumes and the files of containers.
+pub const RUNNER_FOLDER: &str = "/var/lib/disco-runner";
 pub const PROGRAM: &str = "/usr/local/bin/discod";
 /// A new program, already checked, which [`setup`] moves to [`PROGRAM`].
 pub const PROGRAM_NEW: &str = "/usr/local/bin/.discod.new";
@@ -56,6 +58,10 @@ mv -fT $new artifacts/$1
 ///
 /// The daemon has no privileges beyond access to its own files. The runner, which has a unit of its
 /// own, starts the tasks.
+///
+/// The boot waits until the daemon reports that it has started (`Type=notify`). The daemon does that
+/// once it listens, or as soon as it has to wait for a cluster to admit it. The watchdog begins only
+/// then, so checking a large store on a slow disk may take any time.
 ///
 /// If the daemon hangs, systemd kills it after `WatchdogSec` and starts it again; its tasks
 /// continue. Systemd uses SIGKILL, because the usual SIGABRT would leave a core dump with the
@@ -638,7 +644,7 @@ mod tests {
             assert!(UNIT_TEXT.contains(place), "{place}");
         }
         let users = format!("uidrange {USER_SHARED}-{} ", USER_INGRESS);
-        for place in [RUNNER_PROGRAMS, DATA_DIR, &users] {
+        for place in [RUNNER_PROGRAMS, DATA_DIR, RUNNER_FOLDER, &users] {
             assert!(RUNNER_UNIT_TEXT.contains(place), "{place}");
         }
         let renewal = renewal(&digest());

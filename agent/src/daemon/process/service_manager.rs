@@ -1,7 +1,8 @@
 //! Reports the node's status to the service manager that started this process (sd_notify(3)).
 
+use crate::daemon::clock::Clock;
 use disco_core::logic::watchdog::WatchdogTimer;
-use std::{env, ffi::OsString, io, os::unix::net::UnixDatagram, process};
+use std::{env, ffi::OsString, future, io, os::unix::net::UnixDatagram, process};
 
 pub(in crate::daemon) struct ServiceManager {
     socket: OsString,
@@ -25,7 +26,22 @@ impl ServiceManager {
         })
     }
 
-    /// Reports that the node is listening. Also resets the watchdog's timer, because during an
+    /// Reports that the node has started, and then sends the watchdog messages. Never returns. This
+    /// is for a node that waits for its cluster, which may never admit it: the machine's boot waits
+    /// for the report, and the owner must be able to log in meanwhile.
+    pub(in crate::daemon) async fn serve_while_joining<T>() -> T {
+        let clock = Clock::start();
+        if let Some(mut service_manager) = ServiceManager::find(clock.now().mono) {
+            service_manager.ready();
+            while let Some(deadline) = service_manager.deadline() {
+                async_io::Timer::at(clock.instant(deadline)).await;
+                service_manager.beat(clock.now().mono);
+            }
+        }
+        future::pending().await
+    }
+
+    /// Reports that the node has started. Also resets the watchdog's timer, because during an
     /// upgrade the previous program may have used up part of the time limit while shutting down.
     pub(in crate::daemon) fn ready(&self) {
         if let Err(error) = self.send(b"READY=1\nWATCHDOG=1") {

@@ -18,7 +18,9 @@ use super::{
     main_loop::LoopExit,
     process::{
         detach::{Detached, detach},
-        error_text, signals,
+        error_text,
+        service_manager::ServiceManager,
+        signals,
         signals::Signals,
         telemetry,
     },
@@ -299,7 +301,10 @@ async fn node(
     // Box this future to save memory. Otherwise each poll of `node` would reserve stack space for
     // it, even long after it has finished.
     let obtain_identity: Pin<Box<dyn Future<Output = _>>> = Box::pin(async {
-        identity_or_new(&data_dir, &config, advertised.clone(), spawner.clone()).await.map(Some)
+        let identity = identity_or_new(&data_dir, &config, advertised.clone(), spawner.clone());
+        // `or` polls the second future only if the first one has to wait for other nodes. So a node
+        // that has an identity, or creates a cluster at once, counts as started when it listens.
+        or(identity, ServiceManager::serve_while_joining()).await.map(Some)
     });
     let stop = async {
         signals.stop().await;
