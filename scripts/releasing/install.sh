@@ -34,6 +34,7 @@ platform() {
         Linux-aarch64 | Linux-arm64) echo linux-aarch64 ;;
         Darwin-x86_64) echo macos-x86_64 ;;
         Darwin-arm64) echo macos-aarch64 ;;
+        Linux-armv* | Linux-i?86) fail "there are no programs for Linux on $(uname -m), which is a 32-bit system" "use a 64-bit system" ;;
         *) fail "there are no programs for $(uname -s) on $(uname -m), only for Linux and macOS on x86_64 and aarch64" "run this on a Linux machine, or in a virtual machine" ;;
     esac
 }

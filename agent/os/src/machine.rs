@@ -27,9 +27,18 @@ pub fn architecture_of(path: &Path) -> Option<&'static str> {
         (2, 1, 183) => "aarch64",
         (2, 1, 243) => "riscv64",
         (1, 1, 40) => "armv7l",
+        (1, 1, 3) => "i686",
         _ => "another kind of machine",
     })
 }
+
+/// Whether `architecture`, as `uname -m` prints it, is one of 32-bit ARM or x86. No release runs there.
+pub fn is_32_bit(architecture: &str) -> bool {
+    architecture.starts_with("armv") || matches!(architecture, "i386" | "i486" | "i586" | "i686")
+}
+
+/// The advice for a system for which [`is_32_bit`] is true.
+pub const USE_64_BITS: &str = "use a 64-bit system, such as the 64-bit edition of Raspberry Pi OS";
 
 /// The number of processors that this process may use.
 pub fn cpus() -> u32 {

@@ -204,7 +204,7 @@ fn a_release_replaces_older_programs_from_a_folder_and_from_a_url() {
 #[test]
 fn a_refused_release_leaves_the_old_programs() {
     type Damage = fn(&Machine, &mut Command);
-    let cases: [(&str, Damage); 12] = [
+    let cases: [(&str, Damage); 13] = [
         (".tar is damaged", |machine, _| {
             fs::write(machine.path(&format!("release/disco-builder-{ARCH}.tar")), "another")
                 .unwrap()
@@ -245,6 +245,14 @@ fn a_refused_release_leaves_the_old_programs() {
         ("there are no programs for Plan9 on pdp11", |machine, command| {
             fs::create_dir(machine.path("tools")).unwrap();
             write_program(&machine.path("tools/uname"), "[ $1 = -s ] && echo Plan9 || echo pdp11");
+            command.env(
+                "PATH",
+                format!("{}:{}", machine.path("tools").display(), std::env::var("PATH").unwrap()),
+            );
+        }),
+        ("which is a 32-bit system", |machine, command| {
+            fs::create_dir(machine.path("tools")).unwrap();
+            write_program(&machine.path("tools/uname"), "[ $1 = -s ] && echo Linux || echo armv7l");
             command.env(
                 "PATH",
                 format!("{}:{}", machine.path("tools").display(), std::env::var("PATH").unwrap()),

@@ -9,7 +9,7 @@ use crate::{
     folder::files::read_whole,
     terminal::{message::Failure, out::Out},
 };
-use disco_os::machine::architecture_of;
+use disco_os::machine::{USE_64_BITS, architecture_of, is_32_bit};
 use disco_pki::sha256;
 use std::{
     io::BufRead as _,
@@ -122,6 +122,9 @@ impl SearchPaths {
             }
         }
         let failure = Failure::error(format!("there is no discod for {arch} machines"));
+        if is_32_bit(arch) {
+            return Err(failure.because("that is a 32-bit system").hint(USE_64_BITS));
+        }
         // Explain the failure. List the programs for other architectures, if there were any.
         // Otherwise list the files that the user has named (`self.files`), or else the paths that
         // were searched.

@@ -1,7 +1,7 @@
 //! Checks that a folder is the system of an SD card that can be copied, and chooses its program.
 
 use super::{Failure, OWN_PROGRAM, below};
-use disco_os::machine::architecture_of;
+use disco_os::machine::{USE_64_BITS, architecture_of, is_32_bit};
 use disco_provider::unit;
 use std::path::{Path, PathBuf};
 
@@ -59,10 +59,42 @@ pub(super) fn examine(folder: &Path) -> Result<(PathBuf, PathBuf), Failure> {
 /// Returns this program if it is for `architecture`, and otherwise the one that a release has beside
 /// it.
 fn program_for(architecture: &str) -> Result<PathBuf, Failure> {
+    if is_32_bit(architecture) {
+        let what =
+            format!("the card has a 32-bit system ({architecture}), which Disco does not support");
+        return Err(Failure::new(what, USE_64_BITS));
+    }
     let beside = std::env::current_exe()?.with_file_name(format!("discod-{architecture}"));
     let hint = format!("put the discod of that architecture at {}", beside.display());
     let is_suitable = |path: &PathBuf| architecture_of(path) == Some(architecture);
     [OWN_PROGRAM.into(), beside].into_iter().find(is_suitable).ok_or_else(|| {
         Failure::new(format!("the card is for {architecture}, but this discod is not"), hint)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[test]
+    fn a_card_needs_a_64_bit_system() {
+        let card = tempfile::tempdir().expect("a temporary folder");
+        let write = |path: &str, bytes: &[u8]| {
+            let path = below(card.path(), path);
+            fs::create_dir_all(path.parent().expect("a folder")).expect("the disk works");
+            fs::write(path, bytes).expect("the disk works");
+        };
+        write("/etc/passwd", b"");
+        let hint_for = |class: u8, machine: u8| {
+            let mut header = *b"\x7fELF\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+            (header[4], header[18]) = (class, machine);
+            write("/usr/bin/env", &header);
+            examine(card.path()).err().map(|failure| failure.hint)
+        };
+        let (arm, x86) = (hint_for(1, 40), hint_for(1, 3));
+        assert_eq!([arm.as_deref(), x86.as_deref()], [Some(USE_64_BITS); 2]);
+        assert!(hint_for(2, 243).is_some_and(|hint| hint.ends_with("discod-riscv64")));
+        assert_eq!(hint_for(2, if cfg!(target_arch = "x86_64") { 62 } else { 183 }), None);
+    }
 }
