@@ -183,7 +183,7 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
         "Peer/Renew" => peer.renew(v1::RenewRequest::default()).await.map(drop),
         "Peer/TaskLogs" => peer.task_logs(logs()).await.map(drop),
         "Peer/KeepProgram" => peer.keep_program(stream::empty()).await.map(drop),
-        "Peer/NodeUsage" => peer.node_usage(v1::Done {}).await.map(drop),
+        "Peer/NodeUsage" => peer.node_usage(v1::NodeUsageRequest::default()).await.map(drop),
         "Peer/NodeHistory" => peer.node_history(v1::HistoryRequest::default()).await.map(drop),
         "Peer/NodeMirror" => peer.node_mirror(v1::MirrorCall::default()).await.map(drop),
         "Peer/NodeMachine" => peer.node_machine(v1::MachineRequest::default()).await.map(drop),

@@ -568,7 +568,10 @@ impl v1::peer_server::Peer for Echo {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn node_usage(&self, _: Request<v1::Done>) -> Result<Response<v1::NodeUsage>, Status> {
+    async fn node_usage(
+        &self,
+        _: Request<v1::NodeUsageRequest>,
+    ) -> Result<Response<v1::NodeUsage>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 

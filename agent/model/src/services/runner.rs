@@ -358,6 +358,10 @@ pub enum Request {
         #[n(1)]
         keep: Vec<Digest>,
     },
+    /// Try what containers need from the machine (feature level 15). A list of sentences follows,
+    /// one for each obstacle.
+    #[n(28)]
+    TryContainers,
     /// Read or write files for `disco cp`. `FilesOutput` messages follow.
     #[n(40)]
     Files {

@@ -94,7 +94,7 @@ fn sealed_executable() -> Result<Arc<OwnedFd>, RunnerError> {
 
 /// Opens this program's executable through a read-only mount, so that a container cannot overwrite
 /// it through `/proc/PID/exe`. This needs root. The descriptor is cached for later containers.
-fn read_only_executable() -> Result<Arc<OwnedFd>, RunnerError> {
+pub(super) fn read_only_executable() -> Result<Arc<OwnedFd>, RunnerError> {
     static FILE: OnceLock<Arc<OwnedFd>> = OnceLock::new();
     if let Some(file) = FILE.get() {
         return Ok(file.clone());

@@ -34,6 +34,7 @@ mod start;
 mod terminal;
 #[cfg(test)]
 mod tests;
+mod trial;
 mod users;
 pub mod volumes;
 
@@ -56,3 +57,4 @@ pub use rootless::{
 pub(crate) use sentinel::Sentinel;
 pub(crate) use signals::{handles_signal, stop_signal_of};
 pub(crate) use start::{PendingContainer, start};
+pub use trial::obstacles;

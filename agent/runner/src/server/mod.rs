@@ -141,6 +141,9 @@ async fn serve(connection: u64, stream: Async<UnixStream>, request: Request, sha
         Request::Disks => serve_disk_test(&stream, layers, &messages).await,
         Request::Memory => disco_os::frame::send(&mut &*stream, &guard.report().await).await,
         Request::NetworkTrouble => disco_os::frame::send(&mut &*stream, &switch.trouble()).await,
+        Request::TryContainers => {
+            send_result_of(&stream, layers, |it| container::obstacles(runner_folder_of(&it))).await
+        }
         Request::DiskUse => send_disk_usage(&stream, layers).await,
         Request::CleanBuildCache { cluster, order } => {
             let cache = storage::build_cache::folder(runner_folder_of(&layers), cluster);

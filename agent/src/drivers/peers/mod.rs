@@ -348,8 +348,13 @@ impl Peers {
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
-    pub async fn usage(&self, node: NodeId, address: &str) -> Result<v1::NodeUsage, Status> {
-        Ok(self.request_client(node, address).node_usage(v1::Done {}).await?.into_inner())
+    pub async fn usage(
+        &self,
+        node: NodeId,
+        address: &str,
+        request: v1::NodeUsageRequest,
+    ) -> Result<v1::NodeUsage, Status> {
+        Ok(self.request_client(node, address).node_usage(request).await?.into_inner())
     }
 
     /// Sends a request about a volume's data to another node, and returns its single answer. This

@@ -173,6 +173,21 @@ impl RunnerHandle {
         ask(&stream, &Request::NetworkTrouble).await.ok()?
     }
 
+    /// Tries what containers need from the machine, and returns why they cannot run. The list is also
+    /// empty on a node without root, and if the runner is too old or does not answer.
+    pub(crate) async fn container_obstacles(&self) -> Vec<String> {
+        if self.is_service {
+            let Ok(stream) = resident::connect(&self.runner).await else { return Vec::new() };
+            return ask(&stream, &Request::TryContainers).await.unwrap_or_default();
+        }
+        if disco_os::user_namespace::is_rootless() {
+            return Vec::new();
+        }
+        // This runner has the same privileges as the daemon, and may not be running.
+        let folder = self.location.tasks.clone();
+        disco_os::helpers::unblock(move || disco_runner::container::obstacles(&folder)).await
+    }
+
     /// Returns the node's support for mirrored volumes, or `None` if the runner is too old or does
     /// not answer.
     pub(crate) async fn mirror_support(&self) -> Option<MirrorSupport> {

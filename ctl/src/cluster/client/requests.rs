@@ -283,8 +283,20 @@ impl Client {
     /// Like `usage`, but also asks the devices, which costs their traffic and may take long. `node`
     /// is the id of the only node to ask, or empty.
     pub async fn usage_with_devices(&mut self, node: &str) -> Result<v1::UsageReply, CallError> {
+        let node = node.to_owned();
+        self.slow_usage(v1::UsageRequest { with_devices: true, node, tries_containers: false })
+            .await
+    }
+
+    /// Like `usage_with_devices` for all nodes, each of which also tries whether containers can run.
+    pub async fn usage_with_trials(&mut self) -> Result<v1::UsageReply, CallError> {
+        let node = String::new();
+        self.slow_usage(v1::UsageRequest { with_devices: true, node, tries_containers: true }).await
+    }
+
+    async fn slow_usage(&mut self, request: v1::UsageRequest) -> Result<v1::UsageReply, CallError> {
         self.call_with_timeout(DEVICE_USAGE_TIMEOUT, worth_another_try, |mut grpc| {
-            let request = v1::UsageRequest { with_devices: true, node: node.to_owned() };
+            let request = request.clone();
             async move { grpc.usage(request_with_timeout(request, DEVICE_USAGE_TIMEOUT)).await }
         })
         .await

@@ -26,7 +26,9 @@ use disco_model::problem::Problem;
 use disco_os::machine;
 use proto::{Spawner, states::NodeState, v1, with_timeout};
 use serde_json::{Value, json};
-use std::{cmp::Ordering, fmt::Write as _, ops::RangeInclusive, time::Duration};
+use std::{
+    cmp::Ordering, collections::BTreeMap, fmt::Write as _, ops::RangeInclusive, time::Duration,
+};
 
 const VERSION: &str = env!("DISCO_VERSION");
 /// The time limit for the dry run of client.js, in which a script may wait for something that never
@@ -40,6 +42,8 @@ const SAFE_CODE_PREFIXES: [&str; 8] =
 /// `SECRET_BYTES_MIN` bytes.
 const SECRET_NAMES: [&str; 4] = ["SECRET", "TOKEN", "PASSWORD", "API_KEY"];
 const SECRET_BYTES_MIN: usize = 8;
+/// A finding about many nodes names this many of them.
+const NODES_NAMED_MAX: usize = 10;
 
 #[derive(Default)]
 struct Diagnosis {
@@ -163,9 +167,10 @@ impl Diagnosis {
         let mut client = Client::open(context, spawner)?;
         let status = status_even_if_stale(&mut client).await?;
         let requested_at_ms = now_ms();
-        let usage = client.usage().await.context("cannot ask the nodes")?;
+        let usage = client.usage_with_trials().await.context("cannot ask the nodes")?;
         self.findings.extend(problems(&status));
         self.findings.extend(machines(&status, &usage, &(requested_at_ms..=now_ms())));
+        self.findings.extend(container_obstacles(&usage));
         // The ports are probed from outside. With `--socket`, this machine is a node itself.
         if context.socket.is_none() {
             self.findings.extend(super::doctor_ports::check(&status, &usage, spawner).await);
@@ -407,6 +412,32 @@ has_run_out: problems.any(|problem| matches!(problem, Problem::NodeOutOfMemory {
     findings
 }
 
+/// Returns a warning for each reason why containers cannot run on some nodes. The devices of a fleet
+/// often have the same system, so one warning covers all nodes with the same reason.
+fn container_obstacles(usage: &v1::UsageReply) -> Vec<Finding> {
+    let mut nodes_by_obstacle: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for node in &usage.nodes {
+        for obstacle in node.host.iter().flat_map(|host| &host.container_obstacles) {
+            nodes_by_obstacle.entry(obstacle).or_default().push(&node.name);
+        }
+    }
+
+    let finding = |(obstacle, nodes): (&str, Vec<&str>)| {
+        let (named, unnamed) = nodes.split_at(nodes.len().min(NODES_NAMED_MAX));
+        let mut names = named.join(", ");
+        if !unnamed.is_empty() {
+            let _ = write!(names, " and {} more", unnamed.len());
+        }
+        let failure = Failure::negative(format!("containers may not start on {names}"))
+            .because(obstacle)
+            .hint(
+                "correct this before you deploy containers there; see docs/reference/containers.md",
+            );
+        Finding::warning("containers_fail", failure)
+    };
+    nodes_by_obstacle.into_iter().map(finding).collect()
+}
+
 /// Returns a warning if any node runs another build than this `disco`, which has `cli_version`. The
 /// warning says which side is older.
 fn versions(nodes: &[Node], cli_version: &str) -> Option<Finding> {
@@ -486,6 +517,26 @@ mod tests {
     }
 
     #[test]
+    fn nodes_with_the_same_obstacle_share_one_warning() {
+        let node = |name: String, obstacles: &[&str]| {
+            let container_obstacles = obstacles.iter().map(|it| it.to_string()).collect();
+            let host = Some(v1::Host { container_obstacles, ..Default::default() });
+            v1::NodeUsage { name, host, ..Default::default() }
+        };
+        let absent = v1::NodeUsage::default();
+        let mut usage = v1::UsageReply { nodes: vec![node("n1".into(), &[]), absent] };
+        assert!(container_obstacles(&usage).is_empty());
+
+        usage.nodes.push(node("pi".into(), &["no overlayfs"]));
+        usage.nodes.extend((1..=12).map(|number| node(format!("s{number}"), &["no NAT"])));
+        let found = container_obstacles(&usage);
+        let lines = Vec::from_iter(found.iter().map(|finding| finding.failure.in_one_line()));
+        assert!(found.iter().all(|finding| !finding.stops) && lines.len() == 2, "{lines:?}");
+        assert!(lines[0].contains("s10 and 2 more") && lines[0].contains("no NAT"), "{lines:?}");
+        assert!(lines[1].contains("on pi") && lines[1].contains("no overlayfs"), "{lines:?}");
+    }
+
+    #[test]
     fn nodes_are_judged_by_what_they_tell() {
         let node = |id: &str, state: &str| v1::Node {
             id: id.into(),
@@ -511,7 +562,7 @@ mod tests {
             kernel: "6.6.31".into(),
             controllers: Some("cpu io\n".into()),
             wall_ms: 60_000,
-            swap: None,
+            ..Default::default()
         });
         let public =
             Some(v1::PublicPorts { problem: "port 80 is in use".into(), ..Default::default() });

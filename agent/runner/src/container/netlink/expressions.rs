@@ -3,7 +3,10 @@
 //! A rule is a list of expressions. Most expressions load a value into register 1, or compare that
 //! register with a constant. The first comparison that fails ends the rule.
 
-use super::socket::{Attributes, CREATE, Message, list, send_batch};
+use super::{
+    features,
+    socket::{Attributes, CREATE, Message, list, send_batch},
+};
 use disco_model::base::address_range::AddressRange;
 use rustix::net::netlink::NETFILTER;
 use std::{
@@ -58,10 +61,28 @@ const REGISTER_2: u32 = 2;
 /// # Errors
 /// As netlink(7).
 pub(in crate::container) fn commit(mut changes: Vec<Message>) -> io::Result<()> {
-    let batch = |kind| Message::new(kind, 0, Attributes::with_header(&[0, 0, 0, SUBSYSTEM as u8]));
-    changes.insert(0, batch(BATCH_BEGIN));
-    changes.push(batch(BATCH_END));
-    send_batch(NETFILTER, &changes)
+    let last_change = changes.len();
+    changes.insert(0, batch_marker(BATCH_BEGIN));
+    changes.push(batch_marker(BATCH_END));
+    send_batch(NETFILTER, &changes, last_change)
+}
+
+/// Like [`commit`], for rules without which containers cannot run. If the kernel lacks features for
+/// them, the error names those.
+pub(in crate::container) fn install(changes: Vec<Message>) -> io::Result<()> {
+    commit(changes).map_err(features::explain)
+}
+
+/// Lets the kernel check the changes, and load their modules, without carrying them out. The kernel
+/// discards a batch that has no end, which is how `nft --check` works too.
+pub(super) fn dry_run(mut changes: Vec<Message>) -> io::Result<()> {
+    let last_change = changes.len();
+    changes.insert(0, batch_marker(BATCH_BEGIN));
+    send_batch(NETFILTER, &changes, last_change)
+}
+
+fn batch_marker(kind: u16) -> Message {
+    Message::new(kind, 0, Attributes::with_header(&[0, 0, 0, SUBSYSTEM as u8]))
 }
 
 pub(in crate::container) fn message(

@@ -108,13 +108,17 @@ pub(in crate::container) fn send_requests_on(
 }
 
 /// Like [`send_requests`], but the kernel carries out either all of the messages or none. The first
-/// message must begin the batch, and the last one must end it.
+/// message must begin the batch. `last_change` is the index of the last message inside the batch.
 ///
 /// # Errors
 /// As [`send_requests`].
-pub(crate) fn send_batch(protocol: Protocol, messages: &[Message]) -> io::Result<()> {
+pub(crate) fn send_batch(
+    protocol: Protocol,
+    messages: &[Message],
+    last_change: usize,
+) -> io::Result<()> {
     // Ask for only one answer, because many answers could overflow the socket's buffer.
-    send(open(Some(protocol))?, messages, Acknowledge::OnlyIndex(messages.len() - 2))
+    send(open(Some(protocol))?, messages, Acknowledge::OnlyIndex(last_change))
 }
 
 /// The netlink protocol for interfaces, addresses and routes. Its number is 0, which rustix writes

@@ -66,7 +66,7 @@ pub(crate) fn make() -> io::Result<()> {
     changes.extend(output_chain("lead", "nat", -100, redirect_open));
     changes.extend(output_chain("shut", "filter", 0, drop_closed));
     changes.extend(output_chain("missing", "filter", 0, drop_reset));
-    nft::commit(changes)
+    nft::install(changes)
 }
 
 fn to_links() -> Rule {
@@ -87,7 +87,7 @@ pub(crate) fn open(pid: u32, ports: &[SocketAddrV4], listen: bool) -> io::Result
         let mut changes =
             OPEN.replace(ports.iter().map(|at| [at.ip().to_bits(), sets::port(at.port())]));
         changes.extend(nft::replace_rules(IPV4, TABLE, "shut", to_links().reject_with_reset()));
-        nft::commit(changes)?;
+        nft::install(changes)?;
         Ok(socket)
     })
 }

@@ -98,7 +98,7 @@ pub(in crate::container) fn make(
         };
         builder.add_table(&mut changes, name, nodes);
     }
-    nft::commit(changes)
+    nft::install(changes)
 }
 
 /// Builds the rules for the packets that a container sends, before routing or NAT. They block

@@ -6,6 +6,7 @@
 
 use crate::{
     container::netlink::{
+        features,
         namespace::inside,
         routes::{
             LOOPBACK, NEW_RULE, address, address_in_subnet, create_veth_pair, index_of,
@@ -127,6 +128,9 @@ impl HostInterface {
                 )],
             ) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
+                Err(error) if error.kind() == ErrorKind::Unsupported => {
+                    return Err(features::lacks("virtual Ethernet devices (VETH)").into());
+                }
                 made => made.map_err(cannot("make its network interface (veth)"))?,
             }
             let link = HostInterface::new(range, number, needs_ipv6(host));

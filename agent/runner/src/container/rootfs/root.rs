@@ -458,7 +458,7 @@ fn open_layer(root: &RootPlan, name: &str) -> Result<OwnedFd, RunnerError> {
 
 /// Turns the `error` of an overlayfs mount into a message that names the likely cause. `task` is
 /// the folder that holds the container's files.
-fn explain_overlay_error(error: io::Error, task: &str) -> RunnerError {
+pub(in crate::container) fn explain_overlay_error(error: io::Error, task: &str) -> RunnerError {
     if error.raw_os_error() == Some(Errno::NODEV.raw_os_error()) {
         return "this machine's kernel has no overlayfs, which containers need: `modprobe overlay` \
                 loads it if it is installed".into();

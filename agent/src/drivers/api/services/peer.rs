@@ -344,9 +344,12 @@ impl Peer for PeerService {
         machine::here(&self.0, request.get_ref()).await.map(Response::new)
     }
 
-    async fn node_usage(&self, request: Request<Done>) -> Result<Response<v1::NodeUsage>, Status> {
+    async fn node_usage(
+        &self,
+        request: Request<v1::NodeUsageRequest>,
+    ) -> Result<Response<v1::NodeUsage>, Status> {
         self.0.authorizer.manager(&request, "see the resource usage of a node and its tasks")?;
-        usage::here(&self.0).await.map(Response::new)
+        usage::for_request(&self.0, *request.get_ref()).await.map(Response::new)
     }
 
     type NodeHistoryStream = logs::Replies<v1::HistoryBlock>;

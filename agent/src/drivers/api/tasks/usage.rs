@@ -21,6 +21,8 @@ use tonic::Status;
 
 /// If a node takes longer than this to answer, the reply contains no usage data for it.
 const NODE_MAX: Duration = Duration::from_secs(3);
+/// How long a node waits for its trial of containers, in addition to `NODE_MAX`.
+const TRIAL_MAX: Duration = Duration::from_secs(5);
 /// All devices together get this long. Those that have not been asked by then count as absent.
 const DEVICES_MAX: Duration = Duration::from_secs(20);
 /// A device's larger answer is ignored, so that it cannot make the whole reply too large.
@@ -41,6 +43,7 @@ pub(crate) async fn everywhere(
         "" => request.with_devices || !node.is_device(),
         id => id == node.id.to_string(),
     });
+    let for_node = v1::NodeUsageRequest { tries_containers: request.tries_containers };
     let device_calls = Arc::new(Semaphore::new(DEVICES_ASKED_AT_ONCE));
     let started = Instant::now();
     let query = |node: NodeRecord| {
@@ -49,7 +52,7 @@ pub(crate) async fn everywhere(
             let is_device = node.is_device();
             let is_lost = node.state == NodeState::Lost;
             // Box the large future of a call, so that the waiting queries take little memory.
-            let ask = || Box::pin(in_time(&api, node.id, &node.address));
+            let ask = || Box::pin(in_time(&api, node.id, &node.address, for_node));
             let usage = if !is_device {
                 match ask().await {
                     Some(answer) => answer.ok(),
@@ -80,16 +83,44 @@ pub(super) async fn of_node(
     node: NodeId,
     address: &str,
 ) -> Result<v1::NodeUsage, Status> {
-    let answer = in_time(api, node, address).await;
+    let answer = in_time(api, node, address, v1::NodeUsageRequest::default()).await;
     answer.unwrap_or_else(|| Err(refuse("unavailable", "measuring the node has timed out")))
 }
 
-/// Asks `node` for its resource usage. Returns `None` if that takes longer than `NODE_MAX`.
-async fn in_time(api: &Api, node: NodeId, address: &str) -> Option<Result<v1::NodeUsage, Status>> {
+/// Asks `node` for its resource usage. Returns `None` if that takes too long.
+async fn in_time(
+    api: &Api,
+    node: NodeId,
+    address: &str,
+    request: v1::NodeUsageRequest,
+) -> Option<Result<v1::NodeUsage, Status>> {
     let usage = async {
-        if node == api.node { here(api).await } else { api.peers.usage(node, address).await }
+        if node == api.node {
+            for_request(api, request).await
+        } else {
+            api.peers.usage(node, address, request).await
+        }
     };
-    proto::with_timeout(NODE_MAX, usage).await
+    let limit = if request.tries_containers { NODE_MAX + TRIAL_MAX } else { NODE_MAX };
+    proto::with_timeout(limit, usage).await
+}
+
+/// Like [`here`], but also finds out whether containers can run, if the `request` asks for that.
+///
+/// # Errors
+/// As [`here`].
+pub(crate) async fn for_request(
+    api: &Api,
+    request: v1::NodeUsageRequest,
+) -> Result<v1::NodeUsage, Status> {
+    let mut usage = here(api).await?;
+    if request.tries_containers
+        && let Some(host) = &mut usage.host
+    {
+        let obstacles = proto::with_timeout(TRIAL_MAX, api.runner.container_obstacles()).await;
+        host.container_obstacles = obstacles.unwrap_or_default();
+    }
+    Ok(usage)
 }
 
 /// Returns the resource usage of this machine and its tasks, with the statistics of its links
@@ -182,6 +213,7 @@ fn of_machine(folder: &Path) -> v1::NodeUsage {
         controllers: machine::controllers(),
         swap: Some(machine::memory_state().swap_total),
         wall_ms: wall_clock::wall_ms(),
+        container_obstacles: Vec::new(),
     });
     v1::NodeUsage {
         host,

@@ -3,7 +3,7 @@
 
 use super::{super::tables::PortMapping, policy::TrackedConnection};
 use crate::container::netlink::{
-    socket,
+    features, socket,
     socket::{Attributes, Message, find},
 };
 use disco_model::network::table::Ipv4Address;
@@ -201,7 +201,7 @@ fn change(
     const REQUESTS_PER_DATAGRAM: usize = 64;
     let mut requests = Vec::new();
     let list_all = Message::new(GET, 0, Attributes::with_header(&[0; 4]));
-    socket::dump_on(open_socket()?, list_all, |entry| {
+    let listed = socket::dump_on(open_socket()?, list_all, |entry| {
         let (header, attributes) = entry.split_at(4);
         let Some(connection) = Connection::read(attributes) else { return };
         // The address family and the tuple of the original direction identify an entry.
@@ -213,6 +213,13 @@ fn change(
                 .nest(ORIGINAL, Attributes::with_header(tuple));
             requests.push(request(identity));
         }
+    });
+    // Netfilter answers EINVAL to a request for a subsystem that it does not have.
+    listed.map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidInput => {
+            features::lacks("access to tracked connections (NF_CT_NETLINK)")
+        }
+        _ => error,
     })?;
     for batch in requests.chunks(REQUESTS_PER_DATAGRAM) {
         // Ignore errors, because an entry may have expired. The kernel still changes the others.

@@ -15,8 +15,10 @@ mod rules;
 mod sockets;
 mod sysctl;
 mod traffic;
+mod trial;
 
 pub(crate) use frame::remove;
+pub(in crate::container) use trial::try_switch;
 
 use self::{
     frame::{MTU_MIN_6, SwitchNamespace},

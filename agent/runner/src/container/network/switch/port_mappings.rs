@@ -284,7 +284,7 @@ fn install_switch_nat(switch: &SwitchNamespace, forwards: &[PortForward]) -> io:
             add_ipv6_filter(&mut changes);
         }
     }
-    nft::commit(changes)
+    nft::install(changes)
 }
 
 /// Builds the rules of one IP `family` that send connections from the machine to the tasks behind

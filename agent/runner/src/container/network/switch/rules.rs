@@ -80,7 +80,7 @@ pub(super) fn install(policy: &Policy) -> io::Result<()> {
     changes.extend(local_socket_chains());
     let source_nat = source_nat_rules(policy.node_address);
     changes.extend(chain("callers", "nat", nft::POSTROUTING, 100, source_nat));
-    nft::commit(changes)
+    nft::install(changes)
 }
 
 /// Adds the messages that create the nftables sets of addresses and ports, in which the rules look
