@@ -6,8 +6,10 @@ use disco_os::{
     syscall,
     syscall::{ProcessHandle, SIGCONT, SIGHUP, SIGSTOP},
 };
+use disco_provider::unit::ENROLMENT_TOKEN;
 use proto::{Channel, v1};
 use std::{
+    collections::BTreeSet,
     fs,
     os::unix::net::UnixDatagram,
     time::{Duration, Instant},
@@ -58,8 +60,51 @@ fn one_node_creates_a_cluster_and_keeps_its_state_over_a_restart() {
 
 #[test]
 fn the_service_manager_is_notified_while_a_node_works_but_not_when_it_hangs() {
+    notifies_until_it_hangs(Daemon::new("originate = true\n"), |node| {
+        assert!(node.data().join("control.sock").exists(), "a started node must listen");
+    });
+}
+
+/// The machine's boot waits for the first message.
+#[test]
+fn the_service_manager_is_notified_while_a_node_cannot_join() {
+    let token = format!("DISCO1-{}-{}", "ab".repeat(32), "cd".repeat(16));
+    let config = format!("seeds = [\"{}\"]\ntoken = \"{token}\"\n", testkit::daemon::address());
+    notifies_until_it_hangs(Daemon::new(&config), |node| node.until_it_says("cannot join yet"));
+}
+
+#[test]
+fn a_card_whose_data_dir_is_in_memory_keeps_its_token() {
+    let server = Daemon::originate();
+    server.until("the node leads", |status| status.leader.is_some());
+    let token = server.token("device");
+    let start_in = |file_system: &str, settings: &str, installed_token: Option<&str>| {
+        let folder = tempfile::tempdir_in(file_system).expect("Linux has this folder");
+        let mut node = Daemon::new(&format!("seeds = [\"{}\"]\n{settings}", server.address));
+        std::os::unix::fs::symlink(folder.path(), node.data()).expect("the data dir is new");
+        if let Some(token) = installed_token {
+            fs::write(folder.path().join(ENROLMENT_TOKEN), token).expect("the disk works");
+        }
+        node.start();
+        (node, folder)
+    };
+    let (mut in_memory, _folder) = start_in("/dev/shm", "name = \"lost\"", Some(&token));
+    in_memory.until_it_says("is in memory");
+    assert!(in_memory.stop().success());
+
+    // The token admits only one device. A token in a configuration is used wherever the data is.
+    let _on_disk = start_in("/var/tmp", "name = \"card\"", Some(&token));
+    let by_hand = format!("name = \"trial\"\ntoken = \"{}\"", server.token("device"));
+    let _by_hand = start_in("/dev/shm", &by_hand, None);
+    server.until("the two other devices join", |status| {
+        let devices = status.nodes.iter().filter(|node| node.is_device());
+        BTreeSet::from_iter(devices.map(|node| node.name.as_str())) == ["card", "trial"].into()
+    });
+}
+
+/// Starts `node` under a watchdog, and calls `when_started` after it has reported its start.
+fn notifies_until_it_hangs(mut node: Daemon, when_started: impl Fn(&Daemon)) {
     const LIMIT: Duration = Duration::from_secs(2);
-    let mut node = Daemon::new("originate = true\n");
     let path = node.folder().join("notify");
     let socket = UnixDatagram::bind(&path).expect("the path is short enough");
     let hear = |within: Duration| {
@@ -79,6 +124,7 @@ fn the_service_manager_is_notified_while_a_node_works_but_not_when_it_hangs() {
         command.stdout(node.log_file()).stderr(node.log_file()).spawn().expect("discod starts");
     node.adopt(child.id());
     assert_eq!(hear(BOUND).as_deref(), Some("READY=1\nWATCHDOG=1"), "{}", node.log());
+    when_started(&node);
     for _ in 0..3 {
         assert_eq!(hear(BOUND).as_deref(), Some("WATCHDOG=1"), "{}", node.log());
     }

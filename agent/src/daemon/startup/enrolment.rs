@@ -14,16 +14,20 @@ use disco_model::{
     base::{ids::NodeId, limits::NAME_BYTES_MAX},
     cluster::node::{ROLE_LABEL, Role},
 };
-use disco_os::{machine, plain_file, process};
+use disco_os::{machine, plain_file, process, volatile};
 use disco_pki::{JoinToken, KeyFiles};
 use disco_provider::unit::ENROLMENT_TOKEN;
 use proto::Spawner;
-use std::{fs, time::Duration};
+use std::{fs, future, time::Duration};
 
 const TOKEN_BYTES_MAX: u64 = 1024;
 /// The pause after a refusal. The daemon does not exit, because the service manager would start it
 /// each second, and nobody may be there to stop that.
 const AFTER_REFUSAL: Duration = Duration::from_secs(300);
+
+/// What to do about a data dir that is in memory.
+pub(super) const KEEP_DATA_ON_A_DISK: &str = "turn the read-only overlay of the system off, or mount \
+    a disk (ext4, xfs or btrfs) at /var/lib/disco and /var/lib/disco-runner";
 
 /// The token that the installer has left, if any.
 pub(in crate::daemon) fn token(data_dir: &DataDir) -> Option<JoinToken> {
@@ -45,6 +49,9 @@ pub(in crate::daemon) fn delete_token(data_dir: &DataDir) {
 
 /// Asks the servers until they admit this machine as a device, and then deletes the token.
 ///
+/// If the data dir is in memory, this waits for ever without asking. Each boot would otherwise enrol
+/// a new device, until the token is used up.
+///
 /// # Errors
 /// A server has sent an invalid reply, or a file cannot be written.
 pub(in crate::daemon) async fn enrol(
@@ -54,6 +61,15 @@ pub(in crate::daemon) async fn enrol(
     address: String,
     spawner: Spawner,
 ) -> Result<Identity, JoinError> {
+    if volatile::is_in_memory(data_dir.path()) {
+        log::error!(
+            "this device does not join, because {} is in memory and would lose its identity at the \
+             next boot: {KEEP_DATA_ON_A_DISK} and run `discod install` again",
+            data_dir.path().display()
+        );
+        return future::pending().await;
+    }
+
     let key = KeyFiles::new(data_dir.path()).key_or_new()?;
     let node = disco_pki::node_of(&disco_pki::public_key(&key)?);
     let name = config.name.clone().unwrap_or_else(|| unique_name(&machine::name(), node));

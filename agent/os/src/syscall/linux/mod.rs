@@ -7,6 +7,7 @@ pub mod filter;
 mod fork_exec;
 mod init;
 mod loop_device;
+mod mapped_file;
 mod memory;
 mod namespaces;
 mod network;
@@ -29,6 +30,7 @@ pub use fork_exec::{
 };
 pub use init::become_init;
 pub use loop_device::{bind_loop_device, file_of_loop_device, free_loop_device};
+pub(crate) use mapped_file::with_first_page;
 pub use memory::{CODE_KEPT, give_back_memory, release_stack, tune_memory};
 pub use namespaces::{leave_namespaces, new_network_namespace};
 pub(crate) use namespaces::{new_user_namespace, owner_of};

@@ -6,9 +6,10 @@
 mod card;
 mod options;
 
+use super::enrolment::KEEP_DATA_ON_A_DISK;
 use crate::drivers::api::clients::devices::enrolment::Progress;
-use disco_os::{digest::Digest, machine, process, syscall};
-use disco_provider::unit::{self, AS_NODE, DATA_DIR, ENROLMENT_PROGRESS};
+use disco_os::{digest::Digest, machine, process, syscall, volatile};
+use disco_provider::unit::{self, AS_NODE, DATA_DIR, ENROLMENT_PROGRESS, RUNNER_FOLDER};
 use options::{HELP, Options};
 use std::{
     ffi::OsString,
@@ -78,7 +79,8 @@ fn install(options: &Options) -> Result<String, Failure> {
         let (root, program) = card::examine(folder)?;
         set_up(&root, &program, options, Some(&options.token))?;
         return Ok(format!(
-            "{} is prepared: each copy of it joins {} at its first boot, while the token is valid",
+            "{} is prepared: each copy of it joins {} at its first boot, while the token is valid\n\
+             before you ship them, boot one copy: `disco doctor` then shows whether it can run containers",
             root.display(),
             options.server
         ));
@@ -89,9 +91,18 @@ fn install(options: &Options) -> Result<String, Failure> {
                     and `token`";
         return Err(Failure::new("systemd does not run on this machine", hint));
     }
+    if volatile::is_in_memory(Path::new(DATA_DIR)) {
+        let what = format!(
+            "{DATA_DIR} is on a file system in memory, so this device would lose its identity at each \
+             reboot; nothing was changed"
+        );
+        return Err(Failure::new(what, KEEP_DATA_ON_A_DISK));
+    }
     let has_joined = Path::new(DATA_DIR).join("identity.toml").exists();
     let token = (!has_joined).then_some(options.token.as_str());
     set_up(Path::new("/"), Path::new(OWN_PROGRAM), options, token)?;
+    warn_about_containers();
+    warn_about_folders_in_memory();
 
     if has_joined {
         eprintln!(
@@ -102,6 +113,29 @@ fn install(options: &Options) -> Result<String, Failure> {
     let progress = await_daemon();
     as_node(&format!("rm -f {ENROLMENT_PROGRESS}"))?;
     verdict(progress, options, has_joined)
+}
+
+/// Tries what containers need, and prints what is missing. That does not stop the installation,
+/// because a device may run only plain processes, or containers in the machine's network.
+fn warn_about_containers() {
+    for obstacle in disco_runner::container::obstacles(Path::new(RUNNER_FOLDER)) {
+        eprintln!("warning: containers may not start on this device\n  caused by: {obstacle}");
+    }
+}
+
+/// Names the device's folders other than the data dir that are in memory.
+fn warn_about_folders_in_memory() {
+    for (folder, content, hint) in [
+        (unit::UNIT_FOLDER, "installation", "turn the read-only overlay off while you install"),
+        (RUNNER_FOLDER, "volumes", "mount a disk there"),
+    ] {
+        if volatile::is_in_memory(Path::new(folder)) {
+            eprintln!(
+                "warning: {folder} is in memory, so this device loses its {content} at the next \
+                 reboot\nhint: {hint}"
+            );
+        }
+    }
 }
 
 /// Returns the place of the absolute `path` in the system at `root`.

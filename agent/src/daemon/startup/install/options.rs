@@ -18,7 +18,8 @@ usage: discod install --server NAME[:PORT] --token TOKEN [--name NAME] [--labels
   --labels KEY=VALUE,…    values for the labels that the token leaves open
   --root FOLDER           prepare the SD card that is mounted there; each copy of it joins at its first boot
 
-The command must run as root, and can be repeated. It exits with 1 if the device has not joined within a minute.";
+The command must run as root, and can be repeated. It exits with 1 if the device has not joined within a minute.
+Without --root, it warns if this machine cannot run containers, and refuses one that keeps /var/lib/disco in memory.";
 
 pub(super) struct Options {
     /// `host:port`
