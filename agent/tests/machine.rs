@@ -5,6 +5,8 @@
 //! an emulated machine. While the emulated machine is busy, its clock advances with the number of
 //! executed instructions, not with real time. So load on the real machine causes no timeouts.
 
+#[path = "machine/device.rs"]
+mod device;
 #[path = "machine/nfs.rs"]
 mod nfs;
 
@@ -60,6 +62,10 @@ const CHECKS: &[Check] = &[
     ("systemd restarts a node that hangs", a_node_that_hangs),
     ("a runner that is killed starts again, and its tasks continue", a_killed_runner),
     ("containers share an NFS export, and a silent server holds up nothing else", nfs::shares),
+    (
+        "a device boots whether it can join or not, and says what it lacks",
+        device::from_card_to_container,
+    ),
 ];
 
 fn main() -> ExitCode {

@@ -354,7 +354,7 @@ FULL = [
     Job(
         "machine",
         after=["compile:machine", "static", "tools:pc"],
-        needs=["iproute2", "passwd", "systemd", "util-linux"],
+        needs=["e2fsprogs", "iproute2", "passwd", "systemd", "util-linux"],
         env=STATIC,
         expand=whole(),
     ),
