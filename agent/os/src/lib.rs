@@ -37,6 +37,4 @@ pub mod syscall;
 pub mod user;
 #[cfg(target_os = "linux")]
 pub mod user_namespace;
-#[cfg(target_os = "linux")]
-pub mod volatile;
 pub mod wall_clock;

@@ -2,6 +2,8 @@
 
 pub mod durable;
 pub mod sums;
+#[cfg(target_os = "linux")]
+pub mod volatile;
 
 #[cfg(target_os = "linux")]
 use crate::user_namespace;

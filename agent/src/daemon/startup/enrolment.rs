@@ -14,7 +14,7 @@ use disco_model::{
     base::{ids::NodeId, limits::NAME_BYTES_MAX},
     cluster::node::{ROLE_LABEL, Role},
 };
-use disco_os::{machine, plain_file, process, volatile};
+use disco_os::{folder::volatile, machine, plain_file, process};
 use disco_pki::{JoinToken, KeyFiles};
 use disco_provider::unit::ENROLMENT_TOKEN;
 use proto::Spawner;

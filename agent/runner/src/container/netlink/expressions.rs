@@ -3,10 +3,7 @@
 //! A rule is a list of expressions. Most expressions load a value into register 1, or compare that
 //! register with a constant. The first comparison that fails ends the rule.
 
-use super::{
-    features,
-    socket::{Attributes, CREATE, Message, list, send_batch},
-};
+use super::socket::{Attributes, CREATE, Message, list, send_batch};
 use disco_model::base::address_range::AddressRange;
 use rustix::net::netlink::NETFILTER;
 use std::{
@@ -65,12 +62,6 @@ pub(in crate::container) fn commit(mut changes: Vec<Message>) -> io::Result<()> 
     changes.insert(0, batch_marker(BATCH_BEGIN));
     changes.push(batch_marker(BATCH_END));
     send_batch(NETFILTER, &changes, last_change)
-}
-
-/// Like [`commit`], for rules without which containers cannot run. If the kernel lacks features for
-/// them, the error names those.
-pub(in crate::container) fn install(changes: Vec<Message>) -> io::Result<()> {
-    commit(changes).map_err(features::explain)
 }
 
 /// Lets the kernel check the changes, and load their modules, without carrying them out. The kernel

@@ -83,9 +83,15 @@ fn may_be_missing_feature(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_some_and(|code| CODES.contains(&code))
 }
 
+/// Like [`nft::commit`], for rules without which containers cannot run. If the kernel lacks options
+/// for them, the error names those.
+pub(in crate::container) fn commit_or_explain(changes: Vec<Message>) -> io::Result<()> {
+    nft::commit(changes).map_err(explain)
+}
+
 /// Replaces the `error` with which the kernel has refused nftables rules by one that names the missing
 /// options. Returns the error as it is if none is missing.
-pub(super) fn explain(error: io::Error) -> io::Error {
+fn explain(error: io::Error) -> io::Error {
     if !may_be_missing_feature(&error) {
         return error;
     }

@@ -14,6 +14,7 @@
 use crate::container::netlink::{
     expressions as nft,
     expressions::{IPV4, Rule},
+    features::commit_or_explain,
     namespace::{inside, network_of},
     sets,
     sets::{FULL_MASK, KeyField, Set},
@@ -66,7 +67,7 @@ pub(crate) fn make() -> io::Result<()> {
     changes.extend(output_chain("lead", "nat", -100, redirect_open));
     changes.extend(output_chain("shut", "filter", 0, drop_closed));
     changes.extend(output_chain("missing", "filter", 0, drop_reset));
-    nft::install(changes)
+    commit_or_explain(changes)
 }
 
 fn to_links() -> Rule {
@@ -87,7 +88,7 @@ pub(crate) fn open(pid: u32, ports: &[SocketAddrV4], listen: bool) -> io::Result
         let mut changes =
             OPEN.replace(ports.iter().map(|at| [at.ip().to_bits(), sets::port(at.port())]));
         changes.extend(nft::replace_rules(IPV4, TABLE, "shut", to_links().reject_with_reset()));
-        nft::install(changes)?;
+        commit_or_explain(changes)?;
         Ok(socket)
     })
 }

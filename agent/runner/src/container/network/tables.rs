@@ -12,6 +12,7 @@ use super::veth::{
 use crate::container::netlink::{
     expressions as nft,
     expressions::Rule,
+    features::commit_or_explain,
     socket::{Attributes, Message, send_requests},
 };
 use disco_model::base::address_range::{AddressRange, private_callers};
@@ -98,7 +99,7 @@ pub(in crate::container) fn make(
         };
         builder.add_table(&mut changes, name, nodes);
     }
-    nft::install(changes)
+    commit_or_explain(changes)
 }
 
 /// Builds the rules for the packets that a container sends, before routing or NAT. They block

@@ -8,7 +8,7 @@ mod options;
 
 use super::enrolment::KEEP_DATA_ON_A_DISK;
 use crate::drivers::api::clients::devices::enrolment::Progress;
-use disco_os::{digest::Digest, machine, process, syscall, volatile};
+use disco_os::{digest::Digest, folder::volatile, machine, process, syscall};
 use disco_provider::unit::{self, AS_NODE, DATA_DIR, ENROLMENT_PROGRESS, RUNNER_FOLDER};
 use options::{HELP, Options};
 use std::{

@@ -13,6 +13,7 @@ use crate::container::{
     netlink::{
         expressions as nft,
         expressions::{IPV4, Rule},
+        features::commit_or_explain,
         namespace::inside,
         socket::{self, Attributes, Message, find},
     },
@@ -50,7 +51,7 @@ pub(in crate::container::network) fn catch_outgoing() -> io::Result<()> {
     // forwarded ports go back to the containers instead.
     let rules = vec![catch(TCP), catch(UDP), Rule::new(IPV4).transport_is(ICMP).dnat_to(GATEWAY)];
     changes.extend(nft::chain(IPV4, TABLE, "outgoing", "nat", nft::PREROUTING, -90, None, rules));
-    nft::install(changes)?;
+    commit_or_explain(changes)?;
     // The kernel must not give a sender's port to another flow while the relay still remembers it.
     for name in ["udp_timeout", "udp_timeout_stream"] {
         fs::write(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"), "120")?;

@@ -19,6 +19,7 @@ use super::{
 use crate::container::netlink::{
     expressions as nft,
     expressions::{ESTABLISHED, IPV4, IPV6, RELATED, Rule},
+    features::commit_or_explain,
     namespace::inside,
 };
 use disco_model::{
@@ -284,7 +285,7 @@ fn install_switch_nat(switch: &SwitchNamespace, forwards: &[PortForward]) -> io:
             add_ipv6_filter(&mut changes);
         }
     }
-    nft::install(changes)
+    commit_or_explain(changes)
 }
 
 /// Builds the rules of one IP `family` that send connections from the machine to the tasks behind

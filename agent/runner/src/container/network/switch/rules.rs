@@ -13,6 +13,7 @@ use super::{
 use crate::container::netlink::{
     expressions as nft,
     expressions::{ESTABLISHED, INVALID, IPV4, RELATED, Rule},
+    features::commit_or_explain,
     sets,
     sets::{
         FULL_MASK,
@@ -80,7 +81,7 @@ pub(super) fn install(policy: &Policy) -> io::Result<()> {
     changes.extend(local_socket_chains());
     let source_nat = source_nat_rules(policy.node_address);
     changes.extend(chain("callers", "nat", nft::POSTROUTING, 100, source_nat));
-    nft::install(changes)
+    commit_or_explain(changes)
 }
 
 /// Adds the messages that create the nftables sets of addresses and ports, in which the rules look
