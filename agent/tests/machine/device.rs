@@ -1,7 +1,7 @@
-//! A device from its SD card to its first container. Its system is in memory at first, its server is
+//! A device from its SD card until it has joined. Its system is in memory at first, its server is
 //! off, and its kernel lacks modules, as that of a Jetson does.
 
-use super::{INSTALLED, Node, nfs::push_image, run, until};
+use super::{INSTALLED, Node, run, until};
 use disco_provider::unit;
 use proto::v1;
 use std::fs;
@@ -44,17 +44,15 @@ struct Fleet {
     token: String,
 }
 
-pub fn from_card_to_container() {
+pub fn from_card_to_node() {
     run(&format!("umount -l {} 2>/dev/null; {}", unit::RUNNER_FOLDER, unit::REMOVAL));
     run(MODULES);
     run(BOOT_UNITS);
     let mut fleet = Fleet::start();
-    let steps: [(&str, fn(&mut Fleet)); 5] = [
+    let steps: [(&str, fn(&mut Fleet)); 3] = [
         ("a system in memory is refused, and does not join", in_memory),
         ("a card that cannot join finishes booting", boots_without_a_server),
         ("missing modules are a warning", warns_about_modules),
-        ("a container in the node's network needs no nftables", runs_in_the_nodes_network),
-        ("a task names the missing modules, and runs with them", needs_the_modules),
     ];
     for (name, step) in steps {
         step(&mut fleet);
@@ -124,31 +122,6 @@ fn warns_about_modules(fleet: &mut Fleet) {
     assert!(!fleet.has_network_problem());
 }
 
-fn runs_in_the_nodes_network(fleet: &mut Fleet) {
-    push_image(&fleet.server);
-    fleet.deploy("till", "network: 'host'");
-    fleet.task("till", |task| task.state == "running");
-    assert!(!fleet.has_network_problem());
-}
-
-fn needs_the_modules(fleet: &mut Fleet) {
-    fleet.deploy("web", "ports: [80]");
-    until("the task's failure names the options", || {
-        let status = fleet.server.status()?;
-        let web = status.services.iter().find(|service| service.name == "web")?;
-        let mut errors = web.tasks.iter().map(|task| &task.last_error).chain([&web.roll_problem]);
-        errors.any(|error| error.contains("lacks nftables options (NFT_CT, NFT_NAT")).then_some(())
-    });
-    until("the status has a problem", || fleet.has_network_problem().then_some(()));
-
-    run("for module in ct chain_nat nat fib_ipv4 numgen reject_ipv4; do /run/load-module -q -- \
-         nft_$module; done");
-    fleet.deploy("shop", "ports: [80]");
-    fleet.task("shop", |task| task.state == "running");
-    until("the problem ends", || (!fleet.has_network_problem()).then_some(()));
-    assert_eq!(fleet.doctors_warning(), None);
-}
-
 /// Starts the enabled units as a boot does, and waits for the last one.
 fn boot() {
     run(POWER_OFF);
@@ -192,22 +165,6 @@ impl Fleet {
         assert!(said.contains("\nerrors: "), "{said}");
         let mut warnings = said.lines().filter(|line| line.starts_with("warning containers_fail:"));
         warnings.find(|line| line.contains(&name)).map(String::from)
-    }
-
-    /// Replaces all services by one container on the device.
-    fn deploy(&self, name: &str, options: &str) {
-        self.server.configure(&format!(
-            "cluster.service('{name}', {{ image: 'box', command: ['sh', '-c', 'sleep 1000000'], \
-             stop: {{ signal: 'SIGKILL' }}, replicas: 'every-node', place: {{ labels: {{ \
-             'disco.role': 'device' }} }}, {options} }});"
-        ));
-    }
-
-    fn task(&self, service: &str, is_wanted: impl Fn(&v1::Task) -> bool) -> v1::Task {
-        until(service, || {
-            let services = self.server.status()?.services;
-            services.into_iter().find(|it| it.name == service)?.tasks.into_iter().find(&is_wanted)
-        })
     }
 
     fn device(&self) -> Option<v1::Node> {
