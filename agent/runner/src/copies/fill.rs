@@ -91,18 +91,22 @@ pub(super) fn restore_volume(
             let id_map = id_map_for_restore(repository, secret, snapshot)?;
             owners::enter_namespace_for_restore(data_path, id_map).map_err(write_error)?;
         }
-        let has_changed = staging
+        staging
             .restore_snapshot(repository, secret, snapshot)
             .map_err(|error| loop_volume::explain_size_limit(error.into(), order.size))?;
         // A standby that is up to date must take over without the repository, which may be lost.
-        if has_changed
-            && let Err(error) = restore_replaced_files(snapshot, path, repository, secret)
-        {
-            // A move must lose nothing. Otherwise the service's data matters more than these files.
-            if order.is_move {
-                return Err(error);
+        if staging.change_marker().exists() {
+            let id = full_snapshot_id(repository, snapshot)?;
+            if let Err(error) = restore_replaced_files(&id, path, repository, secret) {
+                // A move must lose nothing, and a repository that did not answer is asked again.
+                // Otherwise the service's data matters more than these files.
+                if order.is_move || matches!(error, Error::Place { .. }) {
+                    return Err(repository.record_error(&error).into());
+                }
+                let error = repository.record_error(&error);
+                log::warn!("cannot restore the replaced files of {}: {error}", order.name);
             }
-            log::warn!("cannot restore the replaced files of {}: {error}", order.name);
+            fs::remove_file(staging.change_marker()).map_err(write_error)?;
         }
         if order.is_standby {
             return Ok(BackupOutcome::Ready);
@@ -116,27 +120,25 @@ pub(super) fn restore_volume(
         .map_err(|source| RunnerError::Failed { what: skipped_list.display().to_string(), source })
 }
 
-/// Restores the files that uploads have replaced in the volume of `snapshot`, if it has any, into the
-/// metadata folder of the new volume at `path`.
+/// Restores the files that uploads have replaced in the volume of the snapshot `id`, if it has any,
+/// into the metadata folder of the new volume at `path`.
 fn restore_replaced_files(
-    snapshot: &str,
+    id: &str,
     path: &Path,
     repository: &mut RemoteRepository,
     secret: &RepositorySecret,
-) -> Result<(), RunnerError> {
-    let id = full_snapshot_id(repository, snapshot)?;
-    let tags = disco_copies::snapshot_tags(repository, secret, &id)
-        .map_err(|error| repository.record_error(&error))?;
+) -> Result<(), Error> {
+    let tags = disco_copies::snapshot_tags(repository, secret, id)?;
     if !tags.iter().any(|tag| tag == REPLACED_FILES_TAG) {
         return Ok(());
     }
 
     // No task has used the volume, so only an earlier attempt can have left something there.
     let notes = auxiliary_path(path, NOTES);
-    folder::delete(&notes).and_then(|()| fs::create_dir(&notes)).map_err(write_error)?;
-    disco_copies::restore(repository, secret, &id, SNAPSHOT_REPLACED_FOLDER, &notes.join(REPLACED))
-        .map_err(|error| repository.record_error(&error))?;
-    sync_folder_of(&notes).map_err(write_error)
+    let failed = |source| Error::File { action: "write", path: notes.clone(), source };
+    folder::delete(&notes).and_then(|()| fs::create_dir(&notes)).map_err(failed)?;
+    disco_copies::restore(repository, secret, id, SNAPSHOT_REPLACED_FOLDER, &notes.join(REPLACED))?;
+    sync_folder_of(&notes).map_err(failed)
 }
 
 /// A volume with a size limit gets a file system of its own, usually on a loop device. Returns the
@@ -379,6 +381,12 @@ impl StagingFolder<'_> {
         self.folder.join("lists")
     }
 
+    /// Returns the path of a file that exists from the first change of the unfinished volume until
+    /// its replaced files have been restored too. It tells a repeated request that they are still due.
+    fn change_marker(&self) -> PathBuf {
+        self.folder.join("changed")
+    }
+
     /// Gives the unfinished volume its size, and mounts it if it has one.
     fn open(&self) -> io::Result<Option<loop_volume::DetachedMount>> {
         DirBuilder::new().recursive(true).mode(0o700).create(self.file_lists_folder())?;
@@ -388,13 +396,13 @@ impl StagingFolder<'_> {
 
     /// Brings the unfinished volume in the staging folder to the state of `snapshot`, and creates
     /// it if necessary. Files from earlier calls are reused, which is how an interrupted restore
-    /// continues and a standby stays up to date. Returns `false` if the volume had that state already.
+    /// continues and a standby stays up to date.
     fn restore_snapshot(
         &self,
         repository: &mut RemoteRepository,
         secret: &RepositorySecret,
         snapshot: &str,
-    ) -> Result<bool, RunnerError> {
+    ) -> Result<(), RunnerError> {
         let mounted = self.open_or_start_over().map_err(write_error)?;
         let data = mounted
             .as_ref()
@@ -423,8 +431,10 @@ impl StagingFolder<'_> {
         }
         let is_up_to_date = unfinished.snapshot().is_some_and(|id| id.starts_with(snapshot));
         if is_up_to_date {
-            return Ok(false);
+            return Ok(());
         }
+        let marker = self.change_marker();
+        File::create(&marker).and_then(|_| sync_folder_of(&marker)).map_err(write_error)?;
 
         let source = (&*full_snapshot_id(repository, snapshot)?, SNAPSHOT_DATA_FOLDER);
         repository.begin_progress_stage(BackupStage::Writing);
@@ -442,8 +452,7 @@ impl StagingFolder<'_> {
         match result {
             Ok(restored) => {
                 self.check_owners_restored(restored.without_owner, &data)?;
-                skipped_list.map_or(Ok(()), |list| list.sync_all()).map_err(write_error)?;
-                Ok(true)
+                skipped_list.map_or(Ok(()), |list| list.sync_all()).map_err(write_error)
             }
             Err(Error::NoRoom { needed, room: free_bytes }) => {
                 Err(does_not_fit_message(needed, free_bytes, limiting_size).into())
