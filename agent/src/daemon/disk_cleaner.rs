@@ -65,7 +65,9 @@ impl DiskCleaner {
         let mut shortages = Vec::new();
         for need in self.needs(data_dir_disk) {
             let unmet = self.meet(&need, data_dir_disk.device, &mut left, &mut cleaning).await;
-            shortages.extend(unmet.filter(|_| need.is_for_leader));
+            if need.is_for_leader {
+                shortages.extend(unmet);
+            }
         }
         self.clean_other_disks(data_dir_disk, task_disks, &mut left, &mut cleaning).await;
         cleaning.is_unfinished = [left.build_cache, left.logs].contains(&Stock::Shrinking);

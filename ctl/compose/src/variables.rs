@@ -71,7 +71,8 @@ impl Variables {
 
     /// Returns the local value of a variable, if it comes from an unedited line that is not sent.
     fn unsent(&self, name: &str) -> Option<&str> {
-        self.own(name).filter(|_| self.tracker.stays_unsent(COMPOSE_INTERPOLATION, name))
+        let value = self.own(name)?;
+        self.tracker.stays_unsent(COMPOSE_INTERPOLATION, name).then_some(value)
     }
 
     /// Returns whether one of the env files that were read so far sets the variable.

@@ -14,7 +14,7 @@ use crate::{
     base::{codec, digest::Digest, limits::NAME_BYTES_MAX, names::ProjectName},
     services::{
         container::{
-            ContainerSpec, FILES_SUFFIX, Image, LocationInVolume, Mount, MountSource,
+            ContainerSpec, FILES_SUFFIX, Image, LocalFiles, LocationInVolume, Mount, MountSource,
             OverwriteConsent, PackedContent, TextOrSecret, contains, image_name,
         },
         image,
@@ -441,6 +441,14 @@ pub fn written<'a>(services: impl Iterator<Item = &'a ServiceSpec>) -> BTreeSet<
 }
 
 impl ServiceSpec {
+    /// Returns the project's files and folders that the service mounts.
+    pub fn local_files(&self) -> impl Iterator<Item = &LocalFiles> {
+        let mounts = self.container.iter().flat_map(|container| &container.mounts);
+        mounts.filter_map(|mount| {
+            if let MountSource::Local(files) = &mount.source { Some(files) } else { None }
+        })
+    }
+
     /// Returns whether the two specs are equal if the content of their uploaded files and folders
     /// is ignored. Equal specs count too.
     pub fn differs_only_in_uploads(&self, other: &ServiceSpec) -> bool {

@@ -18,7 +18,7 @@ use disco_model::{
     base::{codec, per_node},
     projects::plan_line::PlannedChange,
     services::{
-        container::{LocalFiles, MountSource, contains},
+        container::{LocalFiles, contains},
         service::{ServiceSpec, service_of_one_off},
     },
     volumes::{local_files::is_image_name, local_part::RestartLimit},
@@ -248,14 +248,8 @@ fn users_of_volumes<'a>(status: &'a v1::Status, folders: &[&LocalFiles]) -> BTre
     users.filter(|user| service_of_one_off(user).is_none()).collect()
 }
 
-fn uploads(spec: &ServiceSpec) -> impl Iterator<Item = &LocalFiles> {
-    spec.container.iter().flat_map(|container| &container.mounts).filter_map(|mount| {
-        if let MountSource::Local(files) = &mount.source { Some(files) } else { None }
-    })
-}
-
 fn shared_folders(spec: &ServiceSpec) -> impl Iterator<Item = &LocalFiles> {
-    uploads(spec).filter(|files| files.location_in_volume.is_some())
+    spec.local_files().filter(|files| files.location_in_volume.is_some())
 }
 
 fn overlaps(one: &LocalFiles, other: &LocalFiles) -> bool {
@@ -282,8 +276,9 @@ fn has_only_edits(
     is_edited: impl Fn(&LocalFiles) -> bool,
 ) -> bool {
     new.differs_only_in_uploads(old)
-        && uploads(old)
-            .zip(uploads(new))
+        && old
+            .local_files()
+            .zip(new.local_files())
             .all(|(old, new)| is_edited(new) || old.has_same_upload(new))
 }
 

@@ -95,7 +95,7 @@ impl ClusterSession {
         let services = declared.stacks.iter().flat_map(|stack| &stack.services);
         let mounted = services.flat_map(|(_, options)| mounts_of(options)).map(|(it, _)| it);
         let uploaded = uploaded_volume(path, mounted, |name| exists(&project.full_name(name)));
-        Ok(uploaded.filter(|_| !exists(&bind_mount)).unwrap_or(bind_mount))
+        Ok(if exists(&bind_mount) { bind_mount } else { uploaded.unwrap_or(bind_mount) })
     }
 
     async fn volume_status(&mut self) -> Result<v1::Status, Failure> {

@@ -136,7 +136,10 @@ impl Sources {
     /// As [`Sources::hide_keys`].
     pub fn hide_scripts(&self, listings: &Listings) -> io::Result<Vec<&Path>> {
         let mut changed = Vec::new();
-        for ignore_path in self.ignore_files_of_builders().filter(|_| !self.scripts.is_empty()) {
+        if self.scripts.is_empty() {
+            return Ok(changed);
+        }
+        for ignore_path in self.ignore_files_of_builders() {
             let old = match fs::read(ignore_path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
                 old => old?,

@@ -21,9 +21,10 @@ impl VariableTracker {
     ) -> Vec<(String, bool)> {
         let known = &self.known;
         let can_compare = known.cluster.has_version && known.cluster.comparison.is_some();
-        let Some(recorded) = known.memory.unedited.as_ref().filter(|_| can_compare) else {
+        if !can_compare {
             return Vec::new();
-        };
+        }
+        let Some(recorded) = &known.memory.unedited else { return Vec::new() };
         let digests = values().into_iter().map(|(name, value)| (name, known.memory.digest(&value)));
         let digests = BTreeMap::from_iter(digests);
 
@@ -69,8 +70,10 @@ impl VariableTracker {
     /// Returns the file whose unedited line supplies the variable `name` of `scope`, if any.
     fn unedited_source(&self, scope: &str, name: &str) -> Option<String> {
         let is_from_shell = scope == COMPOSE_INTERPOLATION && self.shell_names.contains(name);
-        let source = self.unedited_sources.borrow().get(&(scope.into(), name.into())).cloned();
-        source.filter(|_| !is_from_shell)
+        if is_from_shell {
+            return None;
+        }
+        self.unedited_sources.borrow().get(&(scope.into(), name.into())).cloned()
     }
 
     /// Returns whether the variable `name` of `scope` comes from an unedited line that is not sent.
@@ -209,8 +212,9 @@ impl VariableTracker {
             self.lines(name, path, values).iter().any(|(_, is_unedited)| *is_unedited);
         self.record_source(name, name, name, is_unedited);
 
-        let stored = known.manifest.secret_files.get(name);
-        let Some(stored) = stored.filter(|_| !known.flags.send.contains(name)) else {
+        let is_forced = known.flags.send.contains(name);
+        let stored = if is_forced { None } else { known.manifest.secret_files.get(name) };
+        let Some(stored) = stored else {
             self.record_sent(name, name);
             return None;
         };

@@ -90,7 +90,10 @@ pub async fn keep_unselected(
 /// from an included file, these are all files of the flag.
 fn added_by_flags(context: &Context, modules: &Modules) -> FilesByService {
     let call = &context.call;
-    let Some(chosen) = call.replacement.as_ref().filter(|_| !call.flags.files.is_empty()) else {
+    if call.flags.files.is_empty() {
+        return FilesByService::new();
+    }
+    let Some(chosen) = &call.replacement else {
         return FilesByService::new();
     };
     let files = [&chosen.file].into_iter().chain(chosen.reading.merge.iter().flatten());

@@ -30,10 +30,11 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     }
     let mut may_measure = observed.may_call(CallKey::MeasureBackups, input.now.mono);
     for (&node, cleanup) in &observed.disk_cleanups.0 {
-        let conditions = observed.conditions.of(node);
-        let Some(round) = round_of(conditions).filter(|_| input.is_node_alive(node)) else {
+        if !input.is_node_alive(node) {
             continue;
-        };
+        }
+        let conditions = observed.conditions.of(node);
+        let Some(round) = round_of(conditions) else { continue };
         // Wait for two measurements, because the first may have begun before the last step ended.
         if cleanup.last_busy_round.is_some_and(|before| round < before.saturating_add(2)) {
             continue;
@@ -70,9 +71,10 @@ pub fn may_get_room(
     now: u64,
 ) -> bool {
     let Some(repository) = state.repository(number) else { return false };
-    let Some(node) = repository.node().filter(|_| state.allows(levels::PRUNING)) else {
+    let Some(node) = repository.node() else { return false };
+    if !state.allows(levels::PRUNING) {
         return false;
-    };
+    }
     if is_deleting_backups(state, node) {
         return true;
     }

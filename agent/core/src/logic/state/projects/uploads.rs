@@ -6,7 +6,7 @@ use disco_model::{
     base::digest::Digest,
     projects::{project::ProjectName, script::ModuleSet},
     services::{
-        container::{LocalFiles, MountSource, image_name},
+        container::{LocalFiles, image_name},
         image::owner,
         service::service_of_one_off,
     },
@@ -37,10 +37,7 @@ impl State {
 
         let services =
             self.services_of(project).filter(|it| service_of_one_off(&it.name).is_none());
-        let containers = services.filter_map(|service| service.spec().container.as_ref());
-        let mounts = containers.flat_map(|container| &container.mounts).filter_map(|mount| {
-            if let MountSource::Local(files) = &mount.source { Some(files) } else { None }
-        });
+        let mounts = services.flat_map(|service| service.spec().local_files());
         ProjectUploads {
             state: self,
             project,
@@ -112,7 +109,7 @@ impl ProjectUploads<'_> {
             Some(EarlierUpload {
                 fingerprint: list.fingerprints.get(path).copied(),
                 is_from_git: set.commit.is_some(),
-                author: set.author.clone().filter(|_| set.commit.is_none()),
+                author: if set.commit.is_some() { None } else { set.author.clone() },
                 ..self.upload(path, packed.image)
             })
         };

@@ -81,7 +81,7 @@ impl State {
         // The list above is the project's stored record of such paths. Earlier releases dropped a
         // path from it when its service was removed, although the volume stayed. So add the folders
         // that the declaration mounts too.
-        for files in declaration.services.values().flat_map(local_files) {
+        for files in declaration.services.values().flat_map(ServiceSpec::local_files) {
             if files.location_in_volume.as_ref().is_some_and(|location| !location.is_file) {
                 is_file_by_path.entry(files.declared_path().to_owned()).or_insert(false);
             }
@@ -97,7 +97,7 @@ impl State {
         project: &ProjectName,
         declaration: &Declaration,
     ) -> Vec<VolumeMerge> {
-        let mounts = || declaration.services.values().flat_map(local_files);
+        let mounts = || declaration.services.values().flat_map(ServiceSpec::local_files);
         // The paths that may have a volume already, each with whether it is a single file.
         let candidate_paths = self.paths_that_may_have_volumes(project, declaration);
 
@@ -245,7 +245,8 @@ impl State {
             _ => None,
         };
 
-        let stores_project_path = local_files(spec).any(|files| files.location_in_volume.is_some());
+        let stores_project_path =
+            spec.local_files().any(|files| files.location_in_volume.is_some());
         if spec.has_per_node_volumes() || (old_container_node.is_none() && !stores_project_path) {
             return Ok(());
         }
@@ -677,7 +678,7 @@ fn rolls_back_to_unconfirmed_upload(
 fn has_fully_applied(service: &ServiceRecord, files: &LocalFiles) -> bool {
     let Some(version) = service.last_completed else { return false };
     let Some(spec) = service.specs.get(&version) else { return false };
-    local_files(spec)
+    spec.local_files()
         .any(|it| it.path == files.path && it.packed == files.packed && !is_from_restart(it))
 }
 
@@ -687,7 +688,7 @@ fn is_from_restart(files: &LocalFiles) -> bool {
 
 /// Returns the mount in `spec` that has the same source path as `files`.
 fn same_mount_in<'a>(spec: &'a ServiceSpec, files: &LocalFiles) -> Option<&'a LocalFiles> {
-    local_files(spec).find(|other| other.path == files.path)
+    spec.local_files().find(|other| other.path == files.path)
 }
 
 fn local_files_mut(spec: &mut ServiceSpec) -> impl Iterator<Item = &mut LocalFiles> {
@@ -697,16 +698,9 @@ fn local_files_mut(spec: &mut ServiceSpec) -> impl Iterator<Item = &mut LocalFil
     })
 }
 
-fn local_files(spec: &ServiceSpec) -> impl Iterator<Item = &LocalFiles> {
-    let mounts = spec.container.iter().flat_map(|container| &container.mounts);
-    mounts.filter_map(|mount| {
-        if let MountSource::Local(files) = &mount.source { Some(files) } else { None }
-    })
-}
-
 /// The paths for which the service's volumes stand, and whether they are files.
 fn volume_root_paths(spec: &ServiceSpec) -> impl Iterator<Item = (String, bool)> {
-    local_files(spec).filter(|files| files.volume.is_some()).map(|files| {
+    spec.local_files().filter(|files| files.volume.is_some()).map(|files| {
         match &files.location_in_volume {
             Some(part) => (part.root.clone(), part.is_file && part.root == files.declared_path()),
             None => (files.declared_path().to_owned(), false),

@@ -12,7 +12,7 @@
 //! - A node passes over a deploy that none of its services runs there: after their updates have
 //!   stopped, or on a device whose turn has not come.
 
-use super::{local_files, local_files_mut, same_mount_in, uses};
+use super::{local_files_mut, same_mount_in, uses};
 use crate::logic::{
     levels,
     state::{State, services::declarations::VersionCause},
@@ -173,16 +173,19 @@ impl State {
                 Vec::from_iter(versions.map(|it| (it.version, FileList::from_modules(&it.files))));
             let deployed_at = |files: &LocalFiles| {
                 let has_it = lists.iter().filter(|(_, list)| {
-                    list.fingerprints.get(files.declared_path()) == files.fingerprint.as_ref()
+                    files.fingerprint.is_some()
+                        && list.fingerprints.get(files.declared_path())
+                            == files.fingerprint.as_ref()
                 });
-                has_it.map(|(version, _)| *version).max().filter(|_| files.fingerprint.is_some())
+                has_it.map(|(version, _)| *version).max()
             };
             for service in self.services_of(project) {
                 if service_of_one_off(&service.name).is_some() {
                     continue;
                 }
                 // An update that has not completed may return to the spec before it.
-                let earlier = service.completed_spec().filter(|_| service.rollout != Rollout::Done);
+                let earlier =
+                    if service.rollout == Rollout::Done { None } else { service.completed_spec() };
                 for files in earlier.into_iter().chain([service.spec()]).flat_map(shared_folders) {
                     found.push((deployed_at(files), service.name.clone(), files.clone()));
                 }
@@ -229,7 +232,7 @@ impl State {
         node: Option<NodeId>,
     ) -> Option<&LocalFiles> {
         let is_per_node = files.volume.as_deref().is_some_and(per_node::is_per_node);
-        let node = node.filter(|_| is_per_node);
+        let node = if is_per_node { node } else { None };
         self.folder_of(files)?.deploys.iter().find_map(|deploy| {
             if self.remaining_services(deploy).next().is_none() {
                 return Some(&deploy.files);
@@ -413,7 +416,7 @@ impl State {
     ) -> Option<ServiceSpec> {
         // A migration needs its update's files before the first task is replaced.
         let migrating = service_of_migration_job(service);
-        let node = node.filter(|_| migrating.is_none());
+        let node = if migrating.is_some() { None } else { node };
         let replacement = |files: &LocalFiles| {
             let wanted = self.wanted_files(files, node)?;
             // A service that has brought the upload follows its own consent and restart mark.
@@ -494,7 +497,7 @@ impl WantedUpload {
 
 /// Returns the mounts of `spec` whose uploads are copied into a volume.
 fn shared_folders(spec: &ServiceSpec) -> impl Iterator<Item = &LocalFiles> {
-    local_files(spec).filter(|files| place_of(files).is_some())
+    spec.local_files().filter(|files| place_of(files).is_some())
 }
 
 /// Returns the volume of the mount `files`, and its path inside that volume.
