@@ -73,6 +73,16 @@ fn requests_count_afresh_when_a_node_goes_or_returns() {
 }
 
 #[test]
+fn a_device_that_is_switched_off_does_not_end_the_count() {
+    let mut cluster = Cluster::with_devices(1);
+    cluster.run("web", public(&["a.org"], None));
+    let before = revisions(&cluster.state);
+    assert_ne!(before, [None]);
+    cluster.mark_lost(2);
+    assert_eq!(revisions(&cluster.state), before);
+}
+
+#[test]
 fn a_route_can_ignore_its_errors() {
     let route = |name: &str, ignores_errors| PublicRoute {
         names: PublicName::parse(name).into_iter().collect(),

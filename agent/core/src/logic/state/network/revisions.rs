@@ -22,8 +22,9 @@ use std::collections::BTreeMap;
 /// The whole project counts, because a site is often repaired or interrupted by a service behind
 /// it, such as the app behind nginx, or the app's database.
 ///
-/// The number also changes when a node is lost or returns. Otherwise the failures during a reboot
-/// would delay whoever waits for a clean status before rebooting the next server.
+/// The number also changes when a server is lost or returns. Otherwise the failures during a reboot
+/// would delay whoever waits for a clean status before rebooting the next server. Devices do not
+/// count, because in a fleet one of them comes or goes all the time.
 pub(in crate::logic) struct Revisions<'a> {
     state: &'a State,
     projects: BTreeMap<ProjectName, Option<u64>>,
@@ -31,10 +32,10 @@ pub(in crate::logic) struct Revisions<'a> {
 
 impl<'a> Revisions<'a> {
     /// Computes each project's revision: a hash of its services' versions and of the set of lost
-    /// nodes. The count of a site's failed requests starts afresh when the revision changes. A
+    /// servers. The count of a site's failed requests starts afresh when the revision changes. A
     /// project has no revision while one of its services is being updated.
     pub(in crate::logic) fn new(state: &'a State) -> Revisions<'a> {
-        let lost = state.nodes.values().filter(|node| node.state == NodeState::Lost);
+        let lost = state.servers().filter(|node| node.state == NodeState::Lost);
         let lost_nodes_hash = lost.fold(0, |sum, node| sum ^ node.id.0);
 
         let mut projects = BTreeMap::new();
