@@ -311,7 +311,7 @@ impl Fetches {
     fn uses(&self, number: TaskNumber, image: &Image, role: UploadRole, uploads: &[Image]) {
         let mut used = self.image_usage();
         if let Some(digest) = image.digest {
-            used.add(number, digest);
+            used.add(number, role, digest);
         }
         used.uploads.set(number, role, uploads);
         used.recent.extend(uploads.iter().filter_map(|upload| upload.digest));
@@ -336,6 +336,7 @@ impl Fetches {
         self.task_fetches().retain(|(task, _), _| *task != number);
         let mut used = self.image_usage();
         used.by_task.retain(|(task, _)| *task != number);
+        used.next.remove(&number);
         used.earlier.remove(&number);
         used.uploads.forget(number);
         if used.uploads.in_use().next().is_some() {
@@ -483,8 +484,11 @@ enum Purpose {
 /// The images that tasks need.
 #[derive(Default)]
 struct Used {
-    /// A task can need two images: its own, and that of the version that will replace it.
+    /// The tasks' own images.
     by_task: BTreeSet<(TaskNumber, Digest)>,
+    /// For each task, the image of the version that will replace it. That of an abandoned version is
+    /// dropped, so that it leaves its disk space to the next one.
+    next: BTreeMap<TaskNumber, Digest>,
     /// The images with files from the folder of cluster.js.
     uploads: UploadUsage,
     /// Set while the running cleanup deletes nothing but the unpacked files of these uploads.
@@ -498,13 +502,18 @@ struct Used {
 }
 
 impl Used {
-    fn add(&mut self, number: TaskNumber, digest: Digest) {
-        self.by_task.insert((number, digest));
+    fn add(&mut self, number: TaskNumber, role: UploadRole, digest: Digest) {
+        if role == UploadRole::NextVersion {
+            self.next.insert(number, digest);
+        } else {
+            self.by_task.insert((number, digest));
+        }
         self.recent.insert(digest);
     }
 
     fn needed_now(&self) -> impl Iterator<Item = Digest> {
-        self.by_task.iter().map(|(_, digest)| *digest).chain(self.uploads.in_use())
+        let own = self.by_task.iter().map(|(_, digest)| digest);
+        own.chain(self.next.values()).copied().chain(self.uploads.in_use())
     }
 
     /// Returns the images that tasks have needed since the last call.
@@ -524,8 +533,8 @@ mod tests {
     fn an_image_stays_until_no_task_has_needed_it_between_two_clean_ups() {
         let [one, two] = [1, 2].map(|byte| Digest::new([byte; 32]));
         let mut used = Used::default();
-        used.add(TaskNumber(1), one);
-        used.add(TaskNumber(2), two);
+        used.add(TaskNumber(1), UploadRole::Started, one);
+        used.add(TaskNumber(2), UploadRole::Started, two);
         used.by_task.remove(&(TaskNumber(2), two));
         assert_eq!(
             used.take_recent(),
@@ -535,5 +544,16 @@ mod tests {
         assert_eq!(used.take_recent(), [one]);
         used.by_task.clear();
         assert_eq!((used.take_recent(), used.take_recent()), (vec![one], vec![]));
+    }
+
+    #[test]
+    fn a_task_needs_only_the_image_of_its_newest_next_version() {
+        let [own, abandoned, next] = [1, 2, 3].map(|byte| Digest::new([byte; 32]));
+        let mut used = Used::default();
+        used.add(TaskNumber(1), UploadRole::Started, own);
+        used.add(TaskNumber(1), UploadRole::NextVersion, abandoned);
+        assert_eq!(Vec::from_iter(used.needed_now()), [own, abandoned]);
+        used.add(TaskNumber(1), UploadRole::NextVersion, next);
+        assert_eq!(Vec::from_iter(used.needed_now()), [own, next]);
     }
 }
