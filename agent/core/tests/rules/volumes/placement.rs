@@ -595,6 +595,45 @@ fn the_plan_names_the_data_that_a_service_leaves_behind() {
 }
 
 #[test]
+fn the_plan_names_the_folder_that_several_tasks_leave_behind() {
+    use disco_model::projects::{change::ProjectChange, plan_line::PlannedChange};
+    for replicas in [Replicas::Count(2), Replicas::EveryNode] {
+        let at_data = |folder: &str| {
+            let mut spec = ServiceSpec { replicas, ..with("a", &[folder]) };
+            spec.container.as_mut().unwrap().mounts[0].path = "/data".into();
+            spec
+        };
+        let left = |cluster: &Cluster, name: &str, folder: &str| {
+            let services = [(name.to_owned(), at_data(folder))].into();
+            let declaration = Declaration { services, ..Declaration::default() };
+            let (state, files) = (&cluster.state, Default::default());
+            let changes = plan::changes(state, &ProjectName::FIRST, &declaration, &files, false);
+            Vec::from_iter(changes.into_iter().filter_map(|change| match change {
+                PlannedChange::VolumeLeft { volume, new, .. } => Some(format!("{volume} -> {new}")),
+                _ => None,
+            }))
+        };
+
+        let mut cluster = Cluster::new(1);
+        cluster.set("web", at_data("/srv/x"));
+        assert_eq!(left(&cluster, "web", "/srv/y"), [""; 0], "no task has written anything");
+        cluster.settle();
+        for is_stopped in [false, true] {
+            if is_stopped {
+                let stop = ProjectChange::ServicesStop(vec!["web".into()]);
+                cluster.apply(Command::within(ProjectName::FIRST, stop));
+                cluster.settle();
+            }
+            for name in ["web", "renamed"] {
+                let case = format!("{replicas:?}, {name}, stopped: {is_stopped}");
+                assert_eq!(left(&cluster, name, "/srv/x"), [""; 0], "{case}");
+                assert_eq!(left(&cluster, name, "/srv/y"), ["/srv/x -> /srv/y"], "{case}");
+            }
+        }
+    }
+}
+
+#[test]
 fn each_service_of_a_renamed_stack_is_paired_with_its_own_data() {
     use disco_model::projects::{plan_line::PlannedChange, scope::VersionScope, script::ModuleSet};
     let at_data = |volume: &str| {

@@ -379,8 +379,15 @@ impl<'a> DataNotes<'a> {
         new_volumes: &[&'s str],
         pairs: &[(&str, &str)],
     ) -> Vec<&'s str> {
+        let spec = &self.declaration.services[name];
+        // A folder to which several tasks write is no volume, so `new_volumes` lacks it.
+        let new_folders = spec.bind_mounts().filter_map(|(path, is_writable)| {
+            let is_new = !spec.has_one_task() && !self.state.remembers_folder(path);
+            (is_writable && is_new).then_some(path)
+        });
+
         let mut sources = Vec::new();
-        for &source in new_volumes {
+        for source in new_volumes.iter().copied().chain(new_folders) {
             // Skip the former name of a renamed volume: no empty volume is created for it.
             let is_former_name = self.state.renamed_to(source).is_some();
             let is_paired = pairs.iter().any(|(_, paired)| *paired == source);
@@ -394,8 +401,7 @@ impl<'a> DataNotes<'a> {
         // volume is not empty, but it lacks this service's earlier data, so it counts as a new
         // source too.
         if self.earlier_mounts(name).is_none() {
-            let writable =
-                mounts(&self.declaration.services[name]).filter(|mount| !mount.read_only);
+            let writable = mounts(spec).filter(|mount| !mount.read_only);
             for source in writable.map(source_name) {
                 if self.is_written_only_by_others(source, name) {
                     sources.push(source);
@@ -529,8 +535,10 @@ impl<'a> DataNotes<'a> {
         former.retain(|&(source, _)| {
             // `is_filled` is set once a volume has got its first content. Older releases did not
             // record that, so also assume data if the service has ever run.
-            let has_data =
+            let is_filled =
                 state.volumes_for(source).any(|(_, volume)| volume.is_filled.is_some() || has_run);
+            // A folder to which several tasks write is no volume.
+            let is_folder = state.volume(source).is_none() && state.remembers_folder(source);
             let is_still_used = spec.stateful_mounts().any(|used| per_node::covers(used, source))
                 || mounts(spec).any(|mount| self.current_source(mount) == source);
             // This apply may copy the volume's content into another volume (a merge). Then no data
@@ -538,7 +546,7 @@ impl<'a> DataNotes<'a> {
             let is_merged = self.merges.iter().any(|merge| merge.from == source);
 
             // A system path of the node, such as a socket, holds no data of the service.
-            has_data && !is_system(source) && !is_still_used && !is_merged
+            (is_filled || is_folder) && !is_system(source) && !is_still_used && !is_merged
         });
         former
     }

@@ -124,6 +124,11 @@ impl State {
         specs.any(|spec| spec.container.as_ref().is_some_and(|it| keeps_database_in(it, volume)))
     }
 
+    /// Whether services mount the folder `path`, or did so until `disco down`.
+    pub(in crate::logic) fn remembers_folder(&self, path: &str) -> bool {
+        self.folder_uses().is_some_and(|uses| uses.by_path.contains_key(path))
+    }
+
     /// Returns the value of `TaskOrder::folders` for a task of `spec`.
     pub(in crate::logic::state) fn folder_orders(
         &self,
