@@ -41,7 +41,7 @@ pub use callback::{CallbackId, Callbacks};
 pub use channel::{Channel, ChannelLimits};
 pub use dial::dial;
 pub use explain::{ConnectionFailure, RejectedSide, TransportError};
-pub use handshake::{LINK_GREETING, MIRROR_GREETING};
+pub use handshake::{LINK_GREETING, MIRROR_GREETING, first_bytes::Opener};
 pub use io::{HyperIo, SmolTimer, Spawner, poll_read_scratch, with_timeout};
 pub use limits::{
     AcceptStandby, Caller, CheckFreeMemory, CountPeers, FreeMemory, IdentifyCaller, ServerLimits,

@@ -201,4 +201,6 @@ pub struct Caller {
     /// Identifies the connection of a caller without a certificate. Such a caller signs this value
     /// to prove its identity.
     pub session: Option<Session>,
+    /// The caller has come through the port that admits only devices.
+    pub is_at_device_port: bool,
 }

@@ -281,6 +281,7 @@ FULL = [
     # Follows the guides of the manual, and checks the links of all pages.
     scenes("manual/two-commands", after=SHIP_TOOLS, needs=[*SHIP, "curl", "pebble"]),
     scenes("manual/fleet", after=["tools:images", "tools:machines"], needs=SHIP),
+    scenes("network/device-port", needs=["busybox-static", "e2fsprogs", "nftables", "openssl"]),
     scenes("manual/examples:guides", only="docs/guides/", after=[*SHIP_TOOLS, "tools:clouds"], needs=SHIP),
     scenes("manual/examples:guides-as-ci", "--as-ci", after=[*SHIP_TOOLS, "tools:clouds"], needs=SHIP),
     # Nodes under Docker and beside it, load, lent machines, log shipping, sockets, and the commands of Compose.

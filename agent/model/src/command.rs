@@ -115,6 +115,9 @@ pub enum Command {
         /// Replaces `hash` since feature level 6.
         #[n(6)]
         key: Option<TokenKey>,
+        /// See `TokenRecord::opens_device_port`.
+        #[n(7)]
+        opens_device_port: Option<bool>,
     },
     #[n(6)]
     TokenRevoke(#[n(0)] String),
@@ -335,6 +338,14 @@ pub enum Command {
         node: NodeId,
         #[n(1)]
         volumes: super::cluster::fleet::DeviceVolumes,
+    },
+    /// Sets `NodeRecord::uses_device_port` (feature level 15).
+    #[n(443)]
+    DevicePort {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        is_used: bool,
     },
     // ---- upgrades (feature level 6)
     /// Raises the cluster's feature level. From this entry on, no older build can read the log.
@@ -754,6 +765,7 @@ impl Command {
 
             // Clients cannot request these commands directly. They send another `WriteOp`, from
             // which the leader makes the command.
+            TokenCreate { opens_device_port: Some(_), .. } => leader(15),
             TokenCreate { role: Role::Device, .. } => leader(14),
             TokenCreate { labels: Some(_), .. } | TokenCreate { key: Some(_), .. } => leader(6),
             TokenCreate { .. } | NodeRemove(_) => leader(1),
@@ -777,6 +789,7 @@ impl Command {
             NodeShutdown { .. } => leader(12),
             NodeBoot { .. } => leader(13),
             DeviceProgram { .. } | DeviceReturn { .. } => leader(14),
+            DevicePort { .. } => leader(15),
 
             // What the leader decides or finds.
             NodeState { .. } | MemberAssign(_) | MemberClear(_) | Leading(_) => leader(1),

@@ -178,6 +178,8 @@ pub enum WriteOp {
         uses: u32,
         /// See `TokenRecord::labels`.
         labels: Option<TokenLabels>,
+        /// See `TokenRecord::opens_device_port`.
+        opens_device_port: bool,
     },
     /// Removes the node with this id or name. The leader looks the node up.
     NodeRemove(String),
@@ -602,6 +604,8 @@ pub struct StatusView {
     /// The public ports that will also open for IPv6 once the current upgrade is finished, like
     /// `port 22/tcp of git`.
     pub finishing_opens: Vec<String>,
+    /// Whether the servers admit devices at `DEVICE_PORT`.
+    pub is_device_port_open: bool,
     pub answered_by: NodeId,
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,

@@ -69,6 +69,8 @@ pub struct NodeReport {
     pub is_shutting_down: bool,
     /// Another node has just refused this report with the code `DOUBLED`. The driver sets this.
     pub is_duplicate: bool,
+    /// The report has arrived at `DEVICE_PORT`. The receiver's driver sets this.
+    pub is_at_device_port: bool,
     /// The kernel's memory controller is off, so the node cannot limit the memory of tasks.
     pub lacks_memory_controller: bool,
     /// The edition of the tables that the node has (`TableEditions`).

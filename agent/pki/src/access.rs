@@ -14,7 +14,7 @@ use super::{
 };
 use disco_model::{
     base::ids::{ClusterId, NodeId},
-    cluster::admin::NotAdmitted,
+    cluster::{admin::NotAdmitted, node::DEVICE_PORT},
     io::AllowedCallers,
     query::Principal,
 };
@@ -77,6 +77,9 @@ pub enum Refusal {
     /// The caller on `control.sock` runs as a user who may not use it.
     #[error("user {0} may not administer this node; only root and the node's own user may")]
     OtherUser(u32),
+    /// A server or a person has called at the port for devices.
+    #[error("port {DEVICE_PORT} admits only devices")]
+    NotADevice,
 }
 
 impl CallerVerifier {
@@ -104,6 +107,22 @@ impl CallerVerifier {
     /// # Errors
     /// The caller is refused and may do nothing here.
     pub fn check(&self, caller: &Caller) -> Result<AdmittedCaller, Refusal> {
+        let admitted = self.identify(caller)?;
+        if !caller.is_at_device_port {
+            return Ok(admitted);
+        }
+        match admitted.principal {
+            // The leader checks that the joiner's token is for devices.
+            Principal::Joiner => Ok(admitted),
+            Principal::Node(node) if self.access().devices.binary_search(&node).is_ok() => {
+                Ok(admitted)
+            }
+            _ => Err(Refusal::NotADevice),
+        }
+    }
+
+    /// Does the work of `check`, whatever port the caller has used.
+    fn identify(&self, caller: &Caller) -> Result<AdmittedCaller, Refusal> {
         // A caller on `control.sock` is identified by its Unix user.
         if let Some(uid) = caller.uid {
             return match uid == 0 || uid == self.own_uid {
@@ -220,6 +239,37 @@ mod tests {
             address: "127.0.0.1:1".into(),
             uid,
             session: None,
+            is_at_device_port: false,
+        }
+    }
+
+    #[test]
+    fn the_port_for_devices_admits_no_server_and_no_person() {
+        let authority = Authority::create(CLUSTER, wall_ms());
+        let secret = new_key();
+        let key = public_key(&secret).expect("a valid key");
+        let node = |id| Some(authority.sign_node(NodeId(id), &key, 1).expect("32 bytes"));
+        let trust = TlsTrust::new();
+        let own = node(1).expect("a certificate");
+        trust.install(&own, &secret, authority.certificate()).expect("the key fits");
+        let verifier = CallerVerifier::new(CLUSTER, trust, 1000);
+        verifier.update(Arc::new(AllowedCallers {
+            nodes: [1, 2, 3].map(|id| (NodeId(id), key.clone(), id == 1)).into(),
+            devices: vec![NodeId(3)],
+            ..AllowedCallers::default()
+        }));
+        for (certificate, refusal) in [
+            (None, None),
+            (node(3), None),
+            (node(1), Some(Refusal::NotADevice)),
+            (node(2), Some(Refusal::NotADevice)),
+            (authority.sign_admin(&key, wall_ms()).ok(), Some(Refusal::NotADevice)),
+            (authority.sign_reader(&key, wall_ms()).ok(), Some(Refusal::NotADevice)),
+        ] {
+            let at_own_port = caller(certificate, None);
+            assert_eq!(verifier.check(&at_own_port).err(), None);
+            let at_device_port = Caller { is_at_device_port: true, ..at_own_port };
+            assert_eq!(verifier.check(&at_device_port).err(), refusal);
         }
     }
 

@@ -1,5 +1,5 @@
-//! The sockets on which a node answers: its port, and `control.sock` for callers on the same
-//! machine.
+//! The sockets on which a node answers: its port, `control.sock` for callers on the same
+//! machine, and the connections of devices that the ingress accepts at port 443.
 
 use super::{
     config::{Config, open_port},
@@ -24,8 +24,16 @@ pub(super) struct ListenError(String, #[source] io::Error);
 pub(super) struct Server {
     port: Listener,
     socket: Listener,
+    device_port: DevicePort,
     routes: Routes,
     health: NodeHealth,
+    limits: ServerLimits,
+}
+
+/// Port 443. It has connection limits of its own, so that a flood there keeps no server out.
+struct DevicePort {
+    listener: Listener,
+    routes: Routes,
     limits: ServerLimits,
 }
 
@@ -54,6 +62,9 @@ impl Server {
         let peers = CountPeers(Arc::new(move || shared_api.authorizer.peers()));
         // Traffic between services on different nodes arrives at the same port. The server hands
         // those connections to `links`, the proxy for that traffic.
+        let shared_links = links.clone();
+        let take_device_link =
+            TakeLink(Arc::new(move |connection| shared_links.take_from_device(connection)));
         let take_link = TakeLink(Arc::new(move |connection| links.take(connection)));
         // The number by which the authorizer knows a node is that node's id.
         let shared_api = api.clone();
@@ -81,9 +92,16 @@ impl Server {
         let socket = Listener::unix(&path)
             .map_err(|error| ListenError(path.display().to_string(), error))?;
 
+        let device_port = DevicePort {
+            listener: Listener::DevicePort(api.ingress.device_connections(), trust.server_tls()),
+            routes: api.node_routes(&limits),
+            limits: ServerLimits { take_link: take_device_link, ..limits.clone() },
+        };
+
         Ok(Server {
             port,
             socket,
+            device_port,
             routes: api.routes(&limits),
             health: NodeHealth(api.clone()),
             limits,
@@ -93,12 +111,16 @@ impl Server {
     /// Answers callers on the TCP port and the control socket, until either fails. Only the control
     /// socket offers the gRPC health service.
     pub(super) async fn serve(self, spawner: Spawner) -> LoopExit {
-        let Server { port, socket, routes, health, limits } = self;
+        let Server { port, socket, device_port, routes, health, limits } = self;
         let port_limits = limits.clone();
         let port_routes = routes.clone();
         let routes = routes.health(health);
+        let DevicePort { listener, routes: device_routes, limits: device_limits } = device_port;
         let serving = or(
-            proto::serve(spawner.clone(), port, port_routes, port_limits),
+            or(
+                proto::serve(spawner.clone(), port, port_routes, port_limits),
+                proto::serve(spawner.clone(), listener, device_routes, device_limits),
+            ),
             proto::serve(spawner, socket, routes, limits),
         );
         let reason = serving

@@ -1,5 +1,5 @@
 //! Configures the provider's firewall: a port is open to everybody if, and only if, a service
-//! requests it.
+//! requests it, or devices need port 443.
 
 use crate::folder::context::Context;
 use crate::project::ProviderBackend;

@@ -21,7 +21,7 @@ use crate::{
     terminal::{message::Failure, out::Out, prompt::ask, text::plain},
 };
 use disco_model::base::ids::ClusterId;
-use disco_model::cluster::node::PORT;
+use disco_model::cluster::node::{DEVICE_PORT, PORT};
 use disco_model::network::open_port::RuleCount;
 use disco_model::projects::plan_line::PlannedChange;
 use disco_provider::Provider;
@@ -123,8 +123,45 @@ pub async fn open_to_devices(
     yes: bool,
     status: &v1::Status,
 ) -> Result<(), Failure> {
+    let is_closed = |backend: &dyn ProviderBackend| backend.is_closed_to_devices(context);
+    if let Some(backend) = consent_to_open(context, out, yes, status, PORT, is_closed).await? {
+        backend.open_to_devices(context)?;
+        out.say(format!("port {PORT}/tcp is now open to everybody"));
+    }
+    Ok(())
+}
+
+/// Like [`open_to_devices`], for port 443. The cluster lists that port among its public ones while
+/// devices need it, so later applies keep it open, and close it afterwards.
+pub async fn open_device_port(
+    context: &Context,
+    out: Out,
+    yes: bool,
+    status: &v1::Status,
+) -> Result<(), Failure> {
+    let mut desired = status.open_ports.clone().unwrap_or_default();
+    desired.ports.push(v1::OpenPort { port: DEVICE_PORT.into(), udp: false });
+    let is_closed = |backend: &dyn ProviderBackend| {
+        Ok(!backend.port_changes(context, Some(&desired))?.is_empty())
+    };
+    if consent_to_open(context, out, yes, status, DEVICE_PORT, is_closed).await?.is_some() {
+        change_ports(context, out, Some(&desired))?;
+    }
+    Ok(())
+}
+
+/// Returns the provider whose firewall must open `port` for devices, if it `is_closed` and the user
+/// agrees. Warns if the port may stay closed.
+async fn consent_to_open(
+    context: &Context,
+    out: Out,
+    yes: bool,
+    status: &v1::Status,
+    port: u16,
+    is_closed: impl FnOnce(&dyn ProviderBackend) -> Result<bool, Failure>,
+) -> Result<Option<&'static dyn ProviderBackend>, Failure> {
     let unreached =
-        format!("devices cannot join unless the cloud's firewall lets them reach port {PORT}");
+        format!("devices cannot join unless the cloud's firewall lets them reach port {port}");
     // With `--socket`, the command may be talking to another cluster than the folder's.
     if has_firewall_of_another_folder(context, status) || context.socket.is_some() {
         if !status.public_node_addresses.is_empty() {
@@ -132,28 +169,26 @@ pub async fn open_to_devices(
                 "warning: {unreached}; this command opens it only in the folder that has client.js"
             ));
         }
-        return Ok(());
+        return Ok(None);
     }
     let backend = backend_of_folder(context)?;
-    match backend.is_closed_to_devices(context) {
+    match is_closed(backend) {
         Ok(true) => {}
-        Ok(false) => return Ok(()),
+        Ok(false) => return Ok(None),
         Err(failure) => {
             out.say(format!("warning: {unreached}, and {}", failure.in_one_line()));
-            return Ok(());
+            return Ok(None);
         }
     }
     let question = format!(
-        "Open port {PORT} to the internet, so that devices can reach the cluster? Callers need a \
+        "Open port {port} to the internet, so that devices can reach the cluster? Callers need a \
          token or a certificate."
     );
     if ask(out, yes, &question).await? {
-        backend.open_to_devices(context)?;
-        out.say(format!("port {PORT}/tcp is now open to everybody"));
-    } else {
-        out.say(format!("warning: {unreached}; to open it, create a token with --yes"));
+        return Ok(Some(backend));
     }
-    Ok(())
+    out.say(format!("warning: {unreached}; to open it, create a token with --yes"));
+    Ok(None)
 }
 
 /// Opens the ports of public services to all addresses in the provider's firewall, closes those

@@ -54,7 +54,7 @@ pub fn token(token: &v1::TokenInfo) -> Value {
     let labels = (!token.any_labels).then_some(&token.labels);
     json!({
         "id": token.id, "role": token.role, "created_ms": token.created_ms, "expires_ms": token.expires_ms, "uses_left": token.uses_left,
-        "labels": labels,
+        "labels": labels, "port": (token.port != 0).then_some(token.port),
     })
 }
 

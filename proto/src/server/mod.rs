@@ -24,7 +24,7 @@ use std::{
 
 use futures_lite::future::{or, yield_now};
 use rustls::ServerConfig;
-use smol::Async;
+use smol::{Async, channel::Receiver};
 use tonic::body::Body;
 use tower_service::Service;
 
@@ -54,6 +54,9 @@ const ACCEPTS_IN_A_ROW: usize = 16;
 pub enum Listener {
     /// The node's port, with mutual TLS.
     Tcp(TcpSockets, Arc<ServerConfig>),
+    /// The connections that the ingress has accepted at the port for devices, each with its caller's
+    /// address. They are served like those of `Tcp`, with `Caller::is_at_device_port` set.
+    DevicePort(Receiver<(Async<TcpStream>, SocketAddr)>, Arc<ServerConfig>),
     /// A socket file, without TLS: the kernel says which user connects.
     Unix(Async<UnixListener>),
 }
@@ -90,7 +93,7 @@ impl Listener {
     pub fn address(&self) -> Option<SocketAddr> {
         match self {
             Listener::Tcp(listener, _) => listener.get_ref().local_addr().ok(),
-            Listener::Unix(_) => None,
+            Listener::DevicePort(..) | Listener::Unix(_) => None,
         }
     }
 }
@@ -115,7 +118,8 @@ where
     S::Future: Send + Unpin + 'static,
 {
     let admission = Admission::new(limits.clone());
-    let acceptor = Acceptor { spawner, service, admission, limits };
+    let is_device_port = matches!(listener, Listener::DevicePort(..));
+    let acceptor = Acceptor { spawner, service, admission, limits, is_device_port };
     match listener {
         Listener::Tcp(listener, tls) => loop {
             for _ in 0..ACCEPTS_IN_A_ROW {
@@ -132,6 +136,10 @@ where
             // Yield explicitly, so that other tasks can run. During a flood of connections,
             // accept(2) never has to wait, so this loop would never yield by itself.
             yield_now().await;
+        },
+        Listener::DevicePort(connections, tls) => loop {
+            let (socket, address) = connections.recv().await.map_err(io::Error::other)?;
+            acceptor.admit_tcp(socket, address, Arc::clone(&tls));
         },
         Listener::Unix(listener) => loop {
             match listener.accept().await {
@@ -171,6 +179,7 @@ struct Acceptor<S> {
     service: S,
     admission: Arc<Admission>,
     limits: ServerLimits,
+    is_device_port: bool,
 }
 
 impl<S> Acceptor<S>
@@ -197,6 +206,7 @@ where
         let service = self.service.clone();
         let limits = self.limits.clone();
         let deadline = Instant::now() + limits.handshake_timeout;
+        let is_at_device_port = self.is_device_port;
 
         let serving = async move {
             // A future takes as much memory as its largest state. During an attack, most
@@ -224,7 +234,8 @@ where
                 }
                 Err(error) => return log::debug!("{address}: {}", explain(&error)),
             }
-            Box::pin(serve_tls(spawner, socket, tls, service, slot, deadline, limits)).await;
+            let arrival = Arrival { socket, address, is_at_device_port };
+            Box::pin(serve_tls(spawner, arrival, tls, service, slot, deadline, limits)).await;
         };
         self.spawner.0.spawn(serving).detach();
     }
@@ -245,6 +256,7 @@ where
             address: "control.sock".into(),
             uid: Some(uid),
             session: None,
+            is_at_device_port: false,
         };
         let serving = serve_connection(
             self.spawner.clone(),
@@ -258,12 +270,20 @@ where
     }
 }
 
+/// A TCP connection before its TLS handshake.
+struct Arrival {
+    socket: Async<TcpStream>,
+    /// The caller's address. Behind a load balancer, it may differ from the socket's peer.
+    address: SocketAddr,
+    is_at_device_port: bool,
+}
+
 /// Performs the TLS handshake, identifies the caller, and serves the connection with the protocol
 /// that was negotiated by ALPN. That is HTTP/2, or one of Disco's own: a transfer, which carries a
 /// single call with bulk data, or the standby line of a device.
 async fn serve_tls<S>(
     spawner: Spawner,
-    socket: Async<TcpStream>,
+    Arrival { socket, address, is_at_device_port }: Arrival,
     tls: Arc<ServerConfig>,
     service: S,
     slot: ConnectionSlot,
@@ -276,10 +296,7 @@ async fn serve_tls<S>(
         + 'static,
     S::Future: Send + Unpin + 'static,
 {
-    let address = socket.get_ref().peer_addr().map_or_else(
-        |_| "a caller that has disconnected".to_owned(),
-        |address| address.to_string(),
-    );
+    let address = address.to_string();
     let stream = match Box::pin(until_evicted(
         &slot,
         deadline,
@@ -299,7 +316,7 @@ async fn serve_tls<S>(
         .and_then(|chain| chain.first())
         .map(|leaf| Arc::from(leaf.as_ref()));
     let session = certificate.is_none().then(|| session_of(connection));
-    let caller = Caller { certificate, address, uid: None, session };
+    let caller = Caller { certificate, address, uid: None, session, is_at_device_port };
 
     // From now on, count the connection under the caller's identity instead of its network. This
     // fails if there is no slot for another known caller.

@@ -64,7 +64,7 @@ pub fn write(
         Wire::Configure(change) => WriteOp::Command(Command::Configure(settings(change)?)),
         Wire::KvSet(set) => WriteOp::Command(Command::KvSet { key: set.key, value: set.value }),
         Wire::KvDelete(delete) => WriteOp::Command(Command::KvDelete(delete.key)),
-        Wire::TokenCreate(create) => tokens::create(role(&create.role)?, &create),
+        Wire::TokenCreate(create) => tokens::create(role(&create.role)?, &create)?,
         Wire::TokenRevoke(revoke) => WriteOp::Command(Command::TokenRevoke(revoke.id)),
         Wire::Batch(batch) => WriteOp::Batch(batch_of(batch, id)?),
         Wire::DryRun(batch) => WriteOp::DryRun(batch_of(batch, id)?),
@@ -328,6 +328,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<NodeReport, St
         applied: request.applied,
         is_leader: request.leads,
         is_duplicate: request.doubled,
+        is_at_device_port: false,
         state: records("state", &request.state)?,
         old_processes: request
             .old_processes

@@ -322,8 +322,11 @@ pub fn status(view: StatusView) -> v1::Status {
         voters: voters.into_iter().map(|member| member.0).collect(),
         learners: view.learners.into_iter().map(|member| member.0).collect(),
         finishing_opens: view.finishing_opens.clone(),
-        open_ports: Some(open_ports(open_port::open_ports(
-            view.services.iter().map(|service| (service.record.spec(), service.is_on_devices)),
+        open_ports: Some(open_ports(open_port::with_device_port(
+            open_port::open_ports(
+                view.services.iter().map(|service| (service.record.spec(), service.is_on_devices)),
+            ),
+            view.is_device_port_open,
         ))),
         services: view
             .services
@@ -1031,6 +1034,7 @@ fn node(
         is_release_behind: program.is_behind,
         upgrade_failure: program.failure.unwrap_or_default(),
         token: record.token.unwrap_or_default(),
+        uses_device_port: record.uses_device_port.is_some(),
         clock_ahead_ms: wrong_clocks
             .iter()
             .find(|clock| clock.node == record.id)
@@ -1135,6 +1139,7 @@ mod tests {
             token: None,
             program: None,
             last_memory_kill: None,
+            uses_device_port: None,
             shutdown: None,
             machine_boot: None,
             host: None,

@@ -18,6 +18,10 @@ use minicbor::{Decode, Encode};
 /// The port for all connections to a node, unless the node's configuration sets another. Machines
 /// that a provider creates always use it.
 pub const PORT: u16 = 5080;
+/// The second port at which servers can admit devices, for networks that let out only HTTPS.
+pub const DEVICE_PORT: u16 = 443;
+/// The feature level from which a token can open [`DEVICE_PORT`].
+pub const DEVICE_PORT_LEVEL: u32 = 15;
 
 /// The label that each device has, with the value `device`.
 pub const ROLE_LABEL: &str = "disco.role";
@@ -113,6 +117,10 @@ pub struct NodeRecord {
     /// The program that a device runs (feature level 14).
     #[n(51)]
     pub program: Option<Box<super::device_release::DeviceProgram>>,
+    /// Set for a device that calls the servers at [`DEVICE_PORT`], which they then keep open
+    /// (feature level 15).
+    #[n(52)]
+    pub uses_device_port: Option<bool>,
 }
 
 /// One boot of a node's machine. It stays the same when only the daemon restarts.

@@ -38,6 +38,9 @@ pub struct TokenRecord {
     /// an absent one (feature level 14).
     #[n(8)]
     pub is_for_one: Option<bool>,
+    /// Set for a device token that keeps `DEVICE_PORT` open while it is valid (feature level 15).
+    #[n(9)]
+    pub opens_device_port: Option<bool>,
 }
 
 /// Labels that a token gives to the nodes that it admits. If a label has no value here, the node

@@ -27,7 +27,7 @@ pub const INGRESS_LABEL: &str = "ingress";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct IngressTable {
-    /// If there are no routes, the node serves nothing.
+    /// If there are no routes, the node serves no visitors.
     #[n(0)]
     pub routes: Vec<IngressRoute>,
     #[n(1)]
@@ -64,6 +64,18 @@ pub struct IngressTable {
     #[n(9)]
     #[cbor(default)]
     pub leaving_tasks: Vec<TaskNumber>,
+    /// The ingress listens at `DEVICE_PORT` even without a certificate, and passes the connections
+    /// of devices on to the daemon.
+    #[n(10)]
+    #[cbor(default)]
+    pub admits_devices: bool,
+}
+
+impl IngressTable {
+    /// Whether the table gives the node nothing to serve, so that it need not run `discod ingress`.
+    pub fn is_empty(&self) -> bool {
+        self.routes.is_empty() && !self.admits_devices
+    }
 }
 
 /// Where requests for one public name are routed.

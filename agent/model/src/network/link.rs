@@ -110,6 +110,9 @@ pub struct LinkTable {
     #[n(24)]
     #[cbor(default)]
     pub relayed_devices: Vec<NodeId>,
+    /// All servers, while `DEVICE_PORT` is open. Their connections are refused at that port.
+    #[n(43)]
+    pub servers: Option<Vec<NodeId>>,
 }
 
 /// A node that relays traffic between two other nodes, each of which can open connections but
@@ -129,14 +132,25 @@ pub struct RelayNode {
 impl LinkTable {
     /// Replaces the `host:port` at which this node calls `node`.
     pub fn set_address(&mut self, node: NodeId, address: &str) {
-        let endpoints = self.targets.values_mut().flat_map(|target| &mut target.endpoints);
-        let of_endpoints = endpoints.filter(|it| it.node == node).map(|it| &mut it.address);
-        let of_relay = self.relay.as_mut().filter(|it| it.node == node).map(|it| &mut it.address);
-        let peer = self.network.as_mut().and_then(|network| network.peers.get_mut(&node));
-        let others = [of_relay, peer.map(|peer| &mut peer.at), self.calls.get_mut(&node)];
-        for stored in of_endpoints.chain(others.into_iter().flatten()) {
+        for (_, stored) in self.addresses_mut().filter(|(owner, _)| *owner == node) {
             *stored = address.into();
         }
+    }
+
+    /// Returns each `host:port` at which this node calls a node, with that node's id.
+    pub fn addresses_mut(&mut self) -> impl Iterator<Item = (NodeId, &mut String)> {
+        let endpoints = self.targets.values_mut().flat_map(|target| &mut target.endpoints);
+        let peers = self.network.iter_mut().flat_map(|network| &mut network.peers);
+        endpoints
+            .map(|endpoint| (endpoint.node, &mut endpoint.address))
+            .chain(self.relay.iter_mut().map(|relay| (relay.node, &mut relay.address)))
+            .chain(peers.map(|(node, peer)| (*node, &mut peer.at)))
+            .chain(self.calls.iter_mut().map(|(node, address)| (*node, address)))
+    }
+
+    /// Whether `node` may open a connection for links at `DEVICE_PORT`.
+    pub fn admits_at_device_port(&self, node: NodeId) -> bool {
+        self.servers.as_ref().is_some_and(|servers| !servers.contains(&node))
     }
 
     /// Returns the ports on which a link can reach the service `target`: those on which its tasks

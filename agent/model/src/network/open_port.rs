@@ -1,7 +1,10 @@
 //! The ports that must be reachable for visitors from anywhere. On a cloud with a firewall, `disco`
 //! opens them.
 
-use crate::{cluster::node::PORT, services::service::ServiceSpec};
+use crate::{
+    cluster::node::{DEVICE_PORT, PORT},
+    services::service::ServiceSpec,
+};
 use alloc::{collections::BTreeSet, vec::Vec};
 use core::fmt;
 
@@ -95,4 +98,12 @@ pub fn open_ports<'a>(
         )
     };
     services.into_iter().flat_map(ports_of_service).collect()
+}
+
+/// Adds the port for devices to the services' `ports`, if the cluster has opened it.
+pub fn with_device_port(mut ports: BTreeSet<OpenPort>, is_open: bool) -> BTreeSet<OpenPort> {
+    if is_open {
+        ports.insert(OpenPort::tcp(DEVICE_PORT));
+    }
+    ports
 }

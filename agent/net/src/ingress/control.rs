@@ -125,6 +125,10 @@ impl Control {
                     // cannot exit until they are closed.
                     shared.upstreams.retain_services(|_| false);
                 }
+                Message::DeviceChannel => {
+                    let socket = Async::new(UnixStream::from(descriptor::receive(&stream).await?))?;
+                    shared.device_channel.replace(Some(Rc::new(socket)));
+                }
                 Message::Listener { secure } => {
                     self.listen(descriptor::receive(&stream).await?.into(), secure)?
                 }
@@ -185,9 +189,16 @@ impl Control {
             .requests
             .retain_failures(|service, revision| table.has_revision(service, revision));
         self.shared.upstreams.retain_services(|service| table.has_service(service));
-        if table.is_empty() {
-            // Close the sockets, so that other programs can use the ports.
-            self.listeners.take();
+
+        // Close the sockets that are no longer needed, so that other programs can use the ports.
+        let [http, https] = &mut *self.listeners.borrow_mut();
+        if !table.has_routes() {
+            *http = None;
+        }
+        let stops_admitting =
+            self.shared.routing_table.current().admits_devices && !table.admits_devices;
+        if table.is_empty() || (stops_admitting && !table.has_certificates()) {
+            *https = None;
             self.shared.https_port.set(0);
         }
         self.shared.routing_table.set(table);

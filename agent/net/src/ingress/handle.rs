@@ -5,6 +5,7 @@
 //! `discod links`, so the daemon also gives it a connection to that process.
 
 use super::{
+    accept::device_channel::{DeviceChannel, DeviceConnection},
     messages::{Message, ReceivedSockets},
     ports,
     requests::{MinuteTraffic, RequestBatch, RequestCount, RequestFilter, RequestPage},
@@ -20,6 +21,7 @@ use crate::{
     links::Links,
 };
 use disco_model::{
+    cluster::node::DEVICE_PORT,
     network::ingress::{IngressTable, VisitorLoad},
     services::{runner::ResidentProcess, task::TaskNumber},
     trouble::NodeTrouble,
@@ -33,6 +35,7 @@ use smol::{
 };
 use std::{
     io,
+    net::SocketAddr,
     os::{fd::AsFd, unix::net::UnixStream},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -71,6 +74,7 @@ impl Ingress {
                     writer_wanted: bounded(1),
                     facts: Mutex::default(),
                     watch: IngressWatch::default(),
+                    devices: DeviceChannel::new(spawner.clone()),
                 },
                 spawner,
             ),
@@ -95,6 +99,24 @@ impl Ingress {
     /// Returns the addresses at which the ingress listens, and its current problem, if any.
     pub fn facts(&self) -> IngressStatus {
         self.supervisor.role.facts().clone()
+    }
+
+    /// Returns the connections that devices open at port 443.
+    pub fn device_connections(&self) -> Receiver<DeviceConnection> {
+        self.supervisor.role.devices.connections.clone()
+    }
+
+    /// Checks that the ingress has port 443, or could open it.
+    ///
+    /// # Errors
+    /// The port cannot be opened. The error names the program that is using it.
+    pub async fn check_device_port(&self) -> io::Result<()> {
+        let address = self.facts().https.and_then(|address| address.parse::<SocketAddr>().ok());
+        match address.map(|address| address.port()) {
+            Some(DEVICE_PORT) => Ok(()),
+            Some(port) => Err(io::Error::other(format!("it serves HTTPS at port {port} instead"))),
+            None => ports::try_port(&self.supervisor.setup, DEVICE_PORT).await,
+        }
     }
 
     /// Waits until `IngressStatus::has_closed_port` changes.
@@ -208,9 +230,19 @@ pub(crate) struct IngressResources {
     writer_wanted: (Sender<()>, Receiver<()>),
     facts: Mutex<IngressStatus>,
     watch: IngressWatch,
+    devices: DeviceChannel,
 }
 
 impl IngressResources {
+    /// Lets the process at `stream` pass the connections of devices on, if `table` admits them.
+    pub(crate) async fn send_device_channel(
+        &self,
+        stream: &Async<UnixStream>,
+        table: &IngressTable,
+    ) -> io::Result<()> {
+        if table.admits_devices { self.devices.send_to(stream).await } else { Ok(()) }
+    }
+
     fn facts(&self) -> MutexGuard<'_, IngressStatus> {
         self.facts.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -242,9 +274,13 @@ async fn send_missing_listeners(
 ) -> io::Result<()> {
     for is_https in [false, true] {
         let bound_address = if is_https { &mut status.https } else { &mut status.http };
-        // Without a certificate, every TLS handshake would fail.
-        let lacks_certificate = is_https && table.certificates.is_empty();
-        if bound_address.is_some() || lacks_certificate {
+        let is_needed = if is_https {
+            // Without a certificate, the TLS handshake of every visitor would fail.
+            !table.certificates.is_empty() || table.admits_devices
+        } else {
+            !table.routes.is_empty()
+        };
+        if bound_address.is_some() || !is_needed {
             continue;
         }
         match ports::open(setup, is_https).await {
@@ -266,7 +302,7 @@ impl SupervisedProcess for IngressResources {
     type Table = IngressTable;
 
     fn is_empty(table: &IngressTable) -> bool {
-        table.routes.is_empty()
+        table.is_empty()
     }
 
     fn note_started(&self) {
@@ -296,10 +332,11 @@ impl SupervisedProcess for IngressResources {
         stream: &Async<UnixStream>,
     ) -> io::Result<Option<Duration>> {
         send_table(stream, table.clone()).await?;
+        self.send_device_channel(stream, table).await?;
 
-        // The daemon monitors the load of the process only while it has routes.
-        self.watch.set_serving(!table.routes.is_empty());
-        if table.routes.is_empty() {
+        // The daemon monitors the load of the process only while it has something to serve.
+        self.watch.set_serving(!table.is_empty());
+        if table.is_empty() {
             self.update_status(IngressStatus::default());
             return Ok(None);
         }
@@ -319,7 +356,7 @@ impl SupervisedProcess for IngressResources {
         let mut retry_after = status.has_closed_port.then_some(PORT_RETRY_DELAY);
         self.update_status(status);
 
-        if !received.has_links {
+        if !received.has_links && !table.routes.is_empty() {
             match links::open_ingress_channel(setup).await {
                 Ok(links) => send_links_connection(stream, links).await?,
                 Err(_) => retry_after = Some(LINKS_RETRY_DELAY),

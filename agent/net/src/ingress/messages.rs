@@ -4,6 +4,7 @@
 use super::requests::RequestFilter;
 use disco_model::{network::ingress::IngressTable, services::task::TaskNumber};
 use minicbor::{Decode, Encode};
+use std::net::{IpAddr, SocketAddr};
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Message {
@@ -63,6 +64,10 @@ pub enum Message {
         #[n(0)]
         follow: bool,
     },
+    /// Announces that the daemon will next pass the socket on which it takes the connections of
+    /// devices. The process sends each as a descriptor, followed by an [`EncodedAddress`].
+    #[n(14)]
+    DeviceChannel,
     /// The answer is [`crate::lifecycle::ProcessInfo`].
     #[n(16)]
     About,
@@ -86,4 +91,23 @@ pub struct ReceivedSockets {
     #[n(4)]
     #[cbor(default)]
     pub lacks_writer: bool,
+}
+
+/// A caller's IPv6 or mapped IPv4 address, and its port. The size is fixed, so that the daemon
+/// parses nothing of variable length from a process that faces the internet.
+pub(super) type EncodedAddress = [u8; 18];
+
+pub(super) fn encode_address(address: SocketAddr) -> EncodedAddress {
+    let ip = match address.ip() {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+        IpAddr::V6(ip) => ip,
+    };
+    let mut bytes = EncodedAddress::default();
+    bytes[..16].copy_from_slice(&ip.octets());
+    bytes[16..].copy_from_slice(&address.port().to_be_bytes());
+    bytes
+}
+
+pub(super) fn decode_address([ip @ .., high, low]: EncodedAddress) -> SocketAddr {
+    SocketAddr::new(IpAddr::from(ip).to_canonical(), u16::from_be_bytes([high, low]))
 }

@@ -13,6 +13,8 @@
 //! pool in `tasks`. Below these modules, `protocol` implements HTTP, and `wire` sockets and TLS.
 //! One thread does all of this. `control` receives the daemon's messages, and `handle` is the
 //! daemon's side.
+//!
+//! The process also runs while the cluster admits devices at port 443 (`accept::devices`).
 
 mod accept;
 mod call;
@@ -39,6 +41,7 @@ mod tls;
 mod watch;
 mod wire;
 
+pub use accept::device_channel::DeviceConnection;
 pub use handle::{Ingress, IngressStatus, RequestFeed};
 pub(crate) use handle::{send_links_connection, send_listener, send_table};
 pub use messages::{Message, ReceivedSockets};

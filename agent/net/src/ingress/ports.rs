@@ -45,6 +45,14 @@ pub(super) async fn open(setup: &ProcessSetup, secure: bool) -> io::Result<TcpLi
     Err(io::Error::other(format!("cannot open port {standard_port}: {failure}")))
 }
 
+/// Opens `port` for a moment, to find out whether that is possible.
+///
+/// # Errors
+/// The port cannot be opened. The error names the program that is using it.
+pub(super) async fn try_port(setup: &ProcessSetup, port: u16) -> io::Result<()> {
+    listen(setup, &addresses(&setup.host), port, port_holder::explain).await.map(drop)
+}
+
 /// The addresses to listen on: normally all addresses of the machine. A node with a loopback
 /// address listens only on 127.0.0.1, because browsers resolve `localhost` to that address. If
 /// several such nodes share a machine, each gets a different port.

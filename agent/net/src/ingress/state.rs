@@ -16,11 +16,13 @@ use super::{
 use crate::share;
 use disco_model::network::ingress::VisitorLoad;
 use rustls::ServerConfig;
-use smol::LocalExecutor;
+use smol::{Async, LocalExecutor};
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
     io,
     net::IpAddr,
+    os::unix::net::UnixStream,
+    rc::Rc,
     sync::Arc,
     task::{Poll, Waker},
 };
@@ -37,6 +39,8 @@ pub(super) struct IngressState {
     pub https_port: Cell<u16>,
     /// Whether a successor process has taken over the listening sockets.
     pub is_retired: Cell<bool>,
+    /// The socket through which the connections of devices go to the daemon.
+    pub device_channel: RefCell<Option<Rc<Async<UnixStream>>>>,
     capacity: IngressCapacity,
     /// Wakes `until_visitor`.
     visitor_waker: Cell<Option<Waker>>,
@@ -70,6 +74,7 @@ impl IngressState {
             https_port: Cell::new(0),
             // Set when a newer process has taken over the listening sockets in an upgrade.
             is_retired: Cell::new(false),
+            device_channel: RefCell::default(),
             capacity,
             // Wakes the code that waits for the next visitor.
             visitor_waker: Cell::new(None),

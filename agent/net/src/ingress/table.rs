@@ -40,6 +40,8 @@ pub(super) struct RoutingTable {
     pub trusted_proxies: Option<Vec<AddressRange>>,
     /// The address range of the cluster's containers (`network_range`).
     pub network: Option<AddressRange>,
+    /// See `IngressTable::admits_devices`.
+    pub admits_devices: bool,
     /// The hosts for which the cluster orders certificates. `None` counts as all hosts.
     acme_hosts: Option<Vec<String>>,
     /// For each service, its routes that restrict access to only a part of a host, such as
@@ -68,6 +70,7 @@ impl RoutingTable {
             thumbprint: received.thumbprint,
             trusted_proxies: received.trusted_proxies,
             network: received.network,
+            admits_devices: received.admits_devices,
             // The hosts for which the cluster orders certificates.
             acme_hosts: received.ordered,
             default_host: host_for_ip_addresses(&received.routes),
@@ -102,7 +105,15 @@ impl RoutingTable {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.routes.is_empty()
+        !self.has_routes() && !self.admits_devices
+    }
+
+    pub(super) fn has_certificates(&self) -> bool {
+        !self.certificates.is_empty()
+    }
+
+    pub(super) fn has_routes(&self) -> bool {
+        !self.routes.is_empty()
     }
 
     pub(crate) fn has_service(&self, service: &str) -> bool {

@@ -73,18 +73,28 @@ impl Links {
     /// `discod links`, or the tunnel process of a mirrored volume. Both kinds of connection arrive
     /// at the daemon's port.
     pub fn take(&self, connection: TcpStream) {
+        self.pass_on(connection, Message::Carrier);
+    }
+
+    /// Like `take`, for a connection at the port for devices. `discod links` refuses it if a server
+    /// has opened it, and it cannot be for a mirror.
+    pub fn take_from_device(&self, connection: TcpStream) {
+        self.pass_on(connection, Message::DeviceCarrier);
+    }
+
+    fn pass_on(&self, connection: TcpStream, announcement: Message) {
         let setup = self.supervisor.setup.clone();
         let hand_over = async move {
             let attempt = async {
                 // The first byte says which process the connection is for. Leave it unread.
                 let mut greeting = [0];
                 connection.peek(&mut greeting)?;
-                if greeting == [MIRROR_GREETING] {
+                if greeting == [MIRROR_GREETING] && matches!(announcement, Message::Carrier) {
                     return mirror_tunnel::pass_on(&setup.folder, connection).await;
                 }
                 let stream = setup.connect(ResidentProcess::Links).await?;
                 // Announce a connection from another node (a carrier), then pass its descriptor.
-                frame::send(&mut &stream, &Message::Carrier).await?;
+                frame::send(&mut &stream, &announcement).await?;
                 descriptor::send(&stream, connection).await
             };
             if let Err(error) = attempt.await {

@@ -19,6 +19,9 @@ pub(crate) enum Message {
     /// (`disco_os::descriptor`).
     #[n(1)]
     Carrier,
+    /// Like `Carrier`, for a connection that has arrived at the port for devices.
+    #[n(43)]
+    DeviceCarrier,
     /// Asks for statistics about the links of this node. The answer is a list of
     /// [`super::LinkStatistics`].
     #[n(2)]

@@ -170,12 +170,13 @@ async fn serve(
 
                 shared.apply_settings(*setting);
             }
-            Message::Carrier => {
+            Message::Carrier | Message::DeviceCarrier => {
+                let is_at_device_port = matches!(message, Message::DeviceCarrier);
                 let socket = receive_connection(&stream).await?;
                 // Close the connection to the daemon now, to save a file descriptor. The forwarded
                 // connection already needs two descriptors while it is open.
                 drop(stream);
-                if let Err(error) = exit::serve(shared.clone(), socket).await {
+                if let Err(error) = exit::serve(shared.clone(), socket, is_at_device_port).await {
                     log::debug!("a connection from another node ended: {error}");
                 }
                 return Ok(());

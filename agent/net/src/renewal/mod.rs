@@ -239,7 +239,7 @@ impl ResidentProcesses {
     fn is_needed(&self, role: ResidentProcess) -> Option<bool> {
         match role {
             ResidentProcess::Ingress => {
-                self.ingress.supervisor.table().map(|table| !table.routes.is_empty())
+                self.ingress.supervisor.table().map(|table| !table.is_empty())
             }
             _ => self.links.supervisor.table().map(|table| !table.is_empty()),
         }
@@ -322,11 +322,15 @@ impl ResidentProcesses {
     /// go only to the current one. Also connects it to `discod links` if necessary. Returns which
     /// sockets it had before that.
     async fn update_ingress(&self, connection: &Async<UnixStream>) -> io::Result<ReceivedSockets> {
-        if let Some(table) = self.ingress.supervisor.table() {
-            ingress::send_table(connection, (*table).clone()).await?;
+        let table = self.ingress.supervisor.table();
+        if let Some(table) = &table {
+            ingress::send_table(connection, (**table).clone()).await?;
+            self.ingress.supervisor.role.send_device_channel(connection, table).await?;
         }
         let sockets: ReceivedSockets = ask(connection, &ingress::Message::QuerySockets).await?;
-        if !sockets.has_links {
+        // A node that only admits devices may run no `discod links`.
+        let serves_only_devices = table.is_some_and(|it| it.admits_devices && it.routes.is_empty());
+        if !sockets.has_links && !serves_only_devices {
             ingress::send_links_connection(
                 connection,
                 links::open_ingress_channel(self.setup()).await?,

@@ -177,7 +177,8 @@ impl CatchUp {
     async fn search(&self) -> Result<bool, KeysError> {
         let saved = self.saved.clone();
         let learned = self.disk.run(move || saved.manager_addresses()).await.unwrap_or_default();
-        let seeds = [self.seeds.clone(), learned].concat();
+        let learned = learned.iter().map(|address| self.api.peers.address_to_dial(address));
+        let seeds = Vec::from_iter(self.seeds.iter().cloned().chain(learned));
 
         let mut outcome = Ok(false);
         for address in disco_provider::seeds::resolve(&seeds).await {

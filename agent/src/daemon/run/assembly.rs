@@ -148,7 +148,7 @@ pub(super) fn start_node(
         Box::new(move |expected| trust.client_tls(expected)),
     );
     if identity.is_device {
-        peers.keep_to_enrolled_route();
+        peers.keep_to_enrolled_route(&config.seeds);
     }
     let callers =
         CallerVerifier::new(identity.cluster, keys.trust.clone(), syscall::effective_uid());

@@ -91,6 +91,7 @@ impl MachineImage {
             labels: None,
             key: Some(self.token.key()),
             is_for_one: None,
+            opens_device_port: None,
         };
         // An image with a project has a second token for volunteers, which are machines that other
         // people contribute. They may only be workers, and get a label that marks them.

@@ -285,6 +285,7 @@ impl Authorizer {
             Refusal::Removed(_) => refuse("removed", refusal.to_string()),
             Refusal::Revoked => refuse("revoked", refusal.to_string()),
             Refusal::Unlisted => refuse("unlisted", refusal.to_string()),
+            Refusal::NotADevice => denied(refusal.to_string()),
             other => unknown_caller(other.to_string()),
         })
     }
@@ -292,6 +293,11 @@ impl Authorizer {
 
 fn caller<T>(request: &Request<T>) -> &Caller {
     request.extensions().get().expect("the server adds the caller to each request")
+}
+
+/// Whether the request has come through the port that admits only devices.
+pub(super) fn is_at_device_port<T>(request: &Request<T>) -> bool {
+    caller(request).is_at_device_port
 }
 
 pub(super) fn denied(why: impl Into<String>) -> Status {
@@ -329,6 +335,7 @@ mod tests {
                 address: "127.0.0.1:1".into(),
                 uid,
                 session: None,
+                is_at_device_port: false,
             });
             request
         };

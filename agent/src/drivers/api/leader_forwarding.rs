@@ -222,12 +222,8 @@ impl Api {
             // Register a new administrator's key.
             Wire::AdminIssue(issue) => admins::question(issue, sender)?,
             Wire::Readmit(request) => super::services::fleet::question(request)?,
-            // A new node wants to join. `joining` verifies and decodes its request.
-            Wire::Join(v1::JoinForward { request, session }) => {
-                let request =
-                    request.ok_or_else(|| refusal::refuse("invalid", "`request` is missing"))?;
-                self.joining(request, &session)?
-            }
+            // A new node wants to join. Verify and decode its request.
+            Wire::Join(forwarded) => self.forwarded_join(forwarded)?,
         };
 
         let answer = async { Ok(self.replica.ask(principal.clone(), request).await) };

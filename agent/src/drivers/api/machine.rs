@@ -92,6 +92,10 @@ pub(super) async fn here(
         (reply.folder_bytes, reply.folder_digest) = (size.bytes, size.digest);
     }
 
+    if request.device_port {
+        let obstacle = Box::pin(api.ingress.check_device_port()).await.err();
+        reply.device_port_obstacle = obstacle.map(|error| error.to_string());
+    }
     if request.delete_caches {
         let freed = Box::pin(api.caches.delete_all()).await;
         reply.freed_bytes =

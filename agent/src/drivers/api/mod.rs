@@ -80,7 +80,7 @@ pub struct Api {
     caches: Arc<Caches>,
     prefetch: Prefetch,
     links: Links,
-    ingress: Ingress,
+    pub(crate) ingress: Ingress,
     pub(crate) docker: Option<Arc<DockerWatch>>,
     pub renewals: Arc<Renewals>,
     /// On a manager: the programs for devices.
@@ -195,6 +195,13 @@ impl Api {
     /// `control.sock` have them.
     pub fn routes(self: &Arc<Api>, limits: &ServerLimits) -> Routes {
         let api = self.clone();
+        self.node_routes(limits)
+            .disco(Arc::new(disco::DiscoService(self.clone())))
+            .plain(artifact::PATH, move |request| artifact::serve(api.clone(), request))
+    }
+
+    /// The part of `routes` that nodes call. The port for devices has only these.
+    pub(crate) fn node_routes(self: &Arc<Api>, limits: &ServerLimits) -> Routes {
         let api_for_check = self.clone();
         Routes::new(limits)
             // Callers that may deploy get a higher limit on the size of a request, because a
@@ -203,12 +210,10 @@ impl Api {
                 let request = tonic::Request::from_parts(Default::default(), caller.clone(), ());
                 api_for_check.authorizer.admin_manager_or_deployer(&request, "apply").is_ok()
             })
-            .disco(Arc::new(disco::DiscoService(self.clone())))
             .join(Arc::new(join::JoinService(self.clone())))
             .fleet(Arc::new(services::fleet::FleetService(self.clone())))
             .peer(Arc::new(peer::PeerService(self.clone())))
             .device_upgrade(Arc::new(DeviceUpgradeService(self.clone())))
-            .plain(artifact::PATH, move |request| artifact::serve(api.clone(), request))
     }
 }
 

@@ -3,9 +3,12 @@
 //!
 //! The device uses the last address that has worked. Only when that fails does it look its seeds up
 //! again, so an idle device causes no DNS traffic.
+//!
+//! A device that was enrolled at port 443 calls every server at that port, whatever port the
+//! cluster names. So it needs no other port to find a new leader or a restored cluster.
 
 use super::Peers;
-use disco_model::{io::Input, query::ManagerAddress};
+use disco_model::{cluster::node::DEVICE_PORT, io::Input, query::ManagerAddress};
 use std::sync::MutexGuard;
 
 /// A device's way to the leader.
@@ -13,12 +16,24 @@ use std::sync::MutexGuard;
 pub(super) struct EnrolledRoute {
     /// Where the leader has last answered.
     pub working: Option<ManagerAddress>,
+    uses_device_port: bool,
 }
 
 impl Peers {
-    /// Makes this node's reports take the route of a device.
-    pub(crate) fn keep_to_enrolled_route(&self) {
-        *self.route() = Some(EnrolledRoute::default());
+    /// Makes this node's reports take the route of a device that was enrolled with these `seeds`.
+    pub(crate) fn keep_to_enrolled_route(&self, seeds: &[String]) {
+        let uses_device_port =
+            !seeds.is_empty() && seeds.iter().all(|it| *it == at_device_port(it));
+        *self.route() = Some(EnrolledRoute { working: None, uses_device_port });
+    }
+
+    /// Returns where this node must connect to reach the server at `address`.
+    pub(crate) fn address_to_dial(&self, address: &str) -> String {
+        if self.route().as_ref().is_some_and(|route| route.uses_device_port) {
+            at_device_port(address)
+        } else {
+            address.to_owned()
+        }
     }
 
     /// The route of this device. `None` on a server.
@@ -40,12 +55,24 @@ impl Peers {
                 manager.address.clone_from(&target.address);
             }
             orders.links.set_address(*leader, &target.address);
+            if route.uses_device_port {
+                // An empty address is that of this device.
+                for (_, address) in orders.links.addresses_mut().filter(|(_, it)| !it.is_empty()) {
+                    *address = at_device_port(address);
+                }
+            }
         }
     }
 
     fn route(&self) -> MutexGuard<'_, Option<EnrolledRoute>> {
         self.0.route.lock().expect("no code that holds this lock can panic")
     }
+}
+
+/// Replaces the port of `host:port` by the port for devices.
+fn at_device_port(address: &str) -> String {
+    let host = address.rsplit_once(':').map_or(address, |(host, _port)| host);
+    format!("{host}:{DEVICE_PORT}")
 }
 
 /// Sorts the addresses that a device has yet to try, of which the last comes first, after a manager

@@ -487,7 +487,7 @@ impl Peers {
     fn channel(&self, address: &str, expected: ExpectedServer) -> Channel {
         Channel::tcp(
             self.0.spawner.clone(),
-            address.to_owned(),
+            self.address_to_dial(address),
             (self.0.tls)(expected),
             ChannelLimits::default(),
         )

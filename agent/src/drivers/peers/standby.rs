@@ -221,7 +221,7 @@ impl Peers {
         else {
             return;
         };
-        let callbacks = self.callbacks();
+        let (address, callbacks) = (self.address_to_dial(&address), self.callbacks());
         self.spawn(async move {
             let limit = ChannelLimits::default().connect_timeout;
             if let Some(Err(reason)) = with_timeout(limit, callbacks.call_back(&address, id)).await

@@ -38,6 +38,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         token: None,
         program: None,
         last_memory_kill: None,
+        uses_device_port: None,
         shutdown: None,
         machine_boot: None,
         host: None,
@@ -118,6 +119,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
     let tasks = places.iter().enumerate().map(task).collect();
     StatusView {
         finishing_opens: Vec::new(),
+        is_device_port_open: false,
         seeds: None,
         bucket_lacks_images: false,
         cluster_backup: Default::default(),

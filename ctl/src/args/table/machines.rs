@@ -96,6 +96,7 @@ pub enum TokenCommand {
         ttl_ms: u64,
         uses: u32,
         labels: Vec<String>,
+        opens_device_port: bool,
         yes: bool,
     },
     Ls {
@@ -527,16 +528,21 @@ terminates it. Services with volumes stop while their data moves.",
                 "labels of the nodes that join with it; for a KEY without a value, each node \
                  chooses the value (default: none)",
             ),
+            port = valued("port", "443", "let devices in at port 443, for networks that let nothing else out"),
             yes = YES,
         ],
         summary: "create a join token, and show it once",
         about: "A new node needs a join token to enter the cluster. Copy the token when it is printed, because no command shows it
-again. For a device, the command also prints what to run there. In a cloud, it asks to open port 5080 to all addresses.",
+again. For a device, the command also prints what to run there. In a cloud, it asks to open port 5080 to all addresses.
+
+With `--port 443`, the servers admit devices at that port instead, beside any HTTPS sites. The port stays open while the token is
+valid or a device uses it.",
         parse: Ok(Command::Token(TokenCommand::Create {
             role: token_role(role.as_deref())?,
             ttl_ms: ttl.as_deref().map_or(Ok(limits::TOKEN_TTL_DEFAULT_MS), units::duration)?,
             uses: uses.as_deref().map_or(Ok(1), token_uses)?,
             labels: labels.as_deref().map(parse_labels).transpose()?.unwrap_or_default(),
+            opens_device_port: opens_device_port(port.as_deref(), role.as_deref())?,
             yes,
         })),
     },
@@ -574,6 +580,18 @@ fn token_role(text: Option<&str>) -> Result<Role, Failure> {
         None => Err(Failure::error("`disco token create` needs --role")
             .hint(format!("it is one of: {}", ROLE.flag.choices.join(", ")))),
     }
+}
+
+fn opens_device_port(port: Option<&str>, role: Option<&str>) -> Result<bool, Failure> {
+    let Some(port) = port else { return Ok(false) };
+    if role != Some("device") {
+        return Err(Failure::error("--port is only for devices").hint("use it with --role device"));
+    }
+    if port != "443" {
+        return Err(Failure::error(format!("a token cannot open port `{port}`"))
+            .hint("write --port 443, or leave the flag out for port 5080"));
+    }
+    Ok(true)
 }
 
 fn token_uses(text: &str) -> Result<u32, Failure> {
@@ -718,6 +736,7 @@ mod tests {
                     ttl_ms: 3_600_000,
                     uses: 1,
                     labels: vec![],
+                    opens_device_port: false,
                     yes: false,
                 }),
             ),
@@ -728,6 +747,18 @@ mod tests {
                     ttl_ms: 604_800_000,
                     uses: 3,
                     labels: vec!["disk=ssd".into(), "zone".into()],
+                    opens_device_port: false,
+                    yes: false,
+                }),
+            ),
+            (
+                "token create --role device --port 443",
+                Command::Token(TokenCommand::Create {
+                    role: Role::Device,
+                    ttl_ms: 3_600_000,
+                    uses: 1,
+                    labels: vec![],
+                    opens_device_port: true,
                     yes: false,
                 }),
             ),

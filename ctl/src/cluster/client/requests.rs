@@ -217,6 +217,13 @@ impl Client {
         self.call(|mut grpc| async move { grpc.machine(request.clone()).await }).await
     }
 
+    /// Asks the node with this id whether it can admit devices at port 443.
+    pub async fn device_port(&mut self, node: &str) -> Result<v1::MachineReply, CallError> {
+        let request =
+            &v1::MachineRequest { node: node.to_owned(), device_port: true, ..Default::default() };
+        self.call(|mut grpc| async move { grpc.machine(request.clone()).await }).await
+    }
+
     /// Asks the node with this id which other containers on its machine write to certain folders.
     /// `query` is an encoded `NeighbourQuery`.
     pub async fn neighbours(

@@ -4,6 +4,7 @@ use crate::{
     args::table::TokenCommand,
     cluster::client::{CallError, Client, ManagerList, mismatched},
     commands::{fleet_key, session::ClusterSession},
+    project::ports,
     provider,
     render::json,
     terminal::{
@@ -16,9 +17,10 @@ use crate::{
 use disco_model::{
     base::shell,
     cluster::{
-        node::{PORT, Role},
+        node::{DEVICE_PORT, DEVICE_PORT_LEVEL, PORT, Role},
         seeds::is_list,
     },
+    network::open_port::OpenPort,
 };
 use disco_pki::JoinToken;
 use proto::v1::{self, read_reply, read_request, write_reply, write_request};
@@ -26,8 +28,8 @@ use std::io::IsTerminal as _;
 
 pub async fn run(session: ClusterSession, command: TokenCommand) -> Result<Exit, Failure> {
     match command {
-        TokenCommand::Create { role, ttl_ms, uses, labels, yes } => {
-            create(session, role, ttl_ms, uses, labels, yes).await
+        TokenCommand::Create { role, ttl_ms, uses, labels, opens_device_port, yes } => {
+            create(session, role, ttl_ms, uses, labels, opens_device_port, yes).await
         }
         TokenCommand::Ls { stale } => list(session, stale).await,
         TokenCommand::Rotate(id) => rotate(session, id).await,
@@ -44,15 +46,23 @@ async fn create(
     ttl_ms: u64,
     uses: u32,
     labels: Vec<String>,
+    opens_device_port: bool,
     yes: bool,
 ) -> Result<Exit, Failure> {
     let what = "cannot create a token";
     let mut server = None;
     if role == Role::Device {
         let status = session.client.status(false).await.context(what)?;
-        provider::open_to_devices(&session.context, session.out, yes, &status).await?;
+        if opens_device_port {
+            check_device_port(&mut session, &status)
+                .await
+                .map_err(|failure| failure.inside(what))?;
+            provider::open_device_port(&session.context, session.out, yes, &status).await?;
+        } else {
+            provider::open_to_devices(&session.context, session.out, yes, &status).await?;
+        }
         fleet_key::ensure(&mut session).await.map_err(|failure| failure.inside(what))?;
-        server = Some(server_for_devices(&status));
+        server = Some(server_for_devices(&status, opens_device_port));
     }
     let open_labels = Vec::from_iter(labels.iter().filter(|it| !it.contains('=')).cloned());
     let op = write_request::Op::TokenCreate(v1::TokenCreate {
@@ -61,6 +71,7 @@ async fn create(
         uses,
         labels,
         any_labels: false,
+        port: if opens_device_port { DEVICE_PORT.into() } else { 0 },
     });
     let reply = session.client.write(op).await.context(what)?;
     let Some(write_reply::Result::TokenCreated(created)) = reply.result else {
@@ -99,15 +110,66 @@ async fn create(
     Ok(Exit::Done)
 }
 
+/// Checks that every server can open the port for devices. A server that does not answer gets only a
+/// warning, because `disco status` names the conflict if it has one.
+async fn check_device_port(
+    session: &mut ClusterSession,
+    status: &v1::Status,
+) -> Result<(), Failure> {
+    // An earlier release would ignore the port.
+    if status.feature_level < DEVICE_PORT_LEVEL {
+        return Err(Failure::negative(format!(
+            "the cluster's release cannot open port {DEVICE_PORT}"
+        ))
+        .hint("run `disco upgrade`, and then `disco upgrade --finish`"));
+    }
+    // A service's port would look like another program's. The leader refuses it by name.
+    let is_public = ports::wanted(status.open_ports.as_ref()).contains(&OpenPort::tcp(DEVICE_PORT));
+    if is_public && status.services.iter().any(publishes_device_port) {
+        return Ok(());
+    }
+    for server in status.nodes.iter().filter(|node| node.role != Role::Device.as_str()) {
+        let name = plain(&server.name);
+        let reply =
+            session.client.device_port(&server.id).await.context("cannot ask the servers")?;
+        if let Some(obstacle) = reply.device_port_obstacle {
+            return Err(Failure::negative(format!("{name} cannot open port {DEVICE_PORT}"))
+                .because(plain(&obstacle))
+                .hint(format!(
+                    "free the port there, or leave out --port, so that devices use port {PORT}"
+                )));
+        }
+        if reply.node.is_empty() {
+            session.out.say(format!(
+                "warning: {name} does not answer, so its port {DEVICE_PORT} may be in use"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn publishes_device_port(service: &v1::Service) -> bool {
+    let is_device_port = |port: &v1::ContainerPort| {
+        port.published == Some(DEVICE_PORT.into()) && port.protocol != "udp"
+    };
+    service.devices.is_none() && service.ports.iter().any(is_device_port)
+}
+
 /// Returns the name or address at which a device can reach the cluster. A DNS name is best, because it
 /// survives a move of the server. In a cloud, the nodes' own addresses are private.
-fn server_for_devices(status: &v1::Status) -> String {
+fn server_for_devices(status: &v1::Status, at_device_port: bool) -> String {
     let leader = status.leader.as_ref();
     let address = (status.seeds.clone().filter(|seed| !seed.is_empty() && !is_list(seed)))
         .or_else(|| status.public_address.clone())
         .or_else(|| status.public_node_addresses.get(leader?).cloned())
         .or_else(|| ManagerList::of(status).addresses.into_iter().next())
         .unwrap_or_else(|| "SERVER".into());
+    if at_device_port {
+        let host_and_port =
+            address.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+        let host = host_and_port.map_or(address.as_str(), |(host, _)| host);
+        return format!("{host}:{DEVICE_PORT}");
+    }
     address.strip_suffix(&format!(":{PORT}")).unwrap_or(&address).to_owned()
 }
 
@@ -167,7 +229,11 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
             format!("in {}", age(token.expires_ms, now))
         };
         let labels = if token.any_labels { "any".to_owned() } else { token.labels.join(" ") };
-        table.row(&[&token.id, &token.role, &token.uses_left.to_string(), &expires, &labels]);
+        let role = match token.port {
+            0 => token.role.clone(),
+            port => format!("{} (port {port})", token.role),
+        };
+        table.row(&[&token.id, &role, &token.uses_left.to_string(), &expires, &labels]);
     }
     session.out.data(table.render(|h| session.out.paint.dim(h), |_, cell| cell.to_owned()))?;
     Ok(Exit::Done)
@@ -193,6 +259,7 @@ async fn rotate(mut session: ClusterSession, id: String) -> Result<Exit, Failure
         uses: old.uses_left,
         labels: old.labels,
         any_labels: old.any_labels,
+        port: old.port,
     };
     let reply =
         session.client.write(write_request::Op::TokenCreate(create)).await.context(&what)?;

@@ -101,6 +101,7 @@ impl ReportRateLimits {
             | Command::NodeShutdown { node, .. }
             | Command::NodeBoot { node, .. }
             | Command::DeviceProgram { node, .. }
+            | Command::DevicePort { node, .. }
             | Command::NodeArchitecture { node, .. }
             | Command::Volume(VolumeChange::Zone { node, .. })
             | Command::NodeDiffered { node, .. }
@@ -517,6 +518,10 @@ impl Replica {
         self.handle_reported_certificate_status(report.node, report.certificate_status);
         // The node's architecture, host name, and configured name and labels.
         self.handle_reported_description(&report);
+        if let Some(command) = self.state.device_port_change(report.node, report.is_at_device_port)
+        {
+            self.propose_soon(command);
+        }
         if let Some(command) = self.state.docker_change(report.node, report.docker.as_deref()) {
             self.propose_soon(command);
         }

@@ -259,6 +259,7 @@ impl Replica {
 
         StatusView {
             finishing_opens: self.state.ports_without_ipv6(),
+            is_device_port_open: self.state.is_device_port_open(),
             cluster: self.state.cluster,
             seeds: self.state.settings.seeds.as_ref().map(|seeds| seeds.at.clone()),
             cluster_name: self.state.name.clone(),

@@ -217,7 +217,16 @@ impl State {
             Command::Configure(change) => self.configure(&change),
             Command::KvSet { key, value } => self.kv_set(first_project, index, key, value),
             Command::KvDelete(key) => self.kv_delete(first_project, &key),
-            Command::TokenCreate { id, hash, role, ttl_ms, uses, labels, key } => {
+            Command::TokenCreate {
+                id,
+                hash,
+                role,
+                ttl_ms,
+                uses,
+                labels,
+                key,
+                opens_device_port,
+            } => {
                 let stamp = self.stamp_ms;
                 let record = TokenRecord {
                     id,
@@ -229,6 +238,7 @@ impl State {
                     labels,
                     key,
                     is_for_one: (role == Role::Device && uses == 1).then_some(true),
+                    opens_device_port,
                 };
                 self.token_create(record, ttl_ms)
             }
@@ -259,6 +269,7 @@ impl State {
             Command::MinNodes { below, live } => self.min_nodes(below, live),
             Command::Fleet(change) => self.change_fleet(change),
             Command::DeviceReturn { node, volumes } => self.device_return(node, volumes),
+            Command::DevicePort { node, is_used } => self.record_device_port(node, is_used),
             Command::CaIntroduce(ca) => self.begin_ca_rotation(ca),
             Command::CaAdvance { from, force } => self.advance_ca_rotation(from, force),
             Command::NodeCertificateStatus { node, certificate_status } => {

@@ -81,6 +81,7 @@ fn a_token_of_an_earlier_build_stays_valid_after_the_upgrade_without_its_hash() 
         uses: 1,
         labels: None,
         key: None,
+        opens_device_port: None,
     };
     let known = |log: &Log, secret: &str| {
         log.state.token_by_key(&token::key_of(secret)).map(|record| record.id.clone())
@@ -263,6 +264,7 @@ fn a_joining_node_gets_the_labels_of_its_token_and_can_only_add_others() {
         uses: 9,
         labels,
         key: None,
+        opens_device_port: None,
     };
     assert_eq!(
         (token("t", Some(token_labels.clone())).feature_level(), token("t", None).feature_level()),

@@ -29,6 +29,7 @@ impl Log {
             uses: 1,
             labels: Some(allowed.clone()),
             key: None,
+            opens_device_port: None,
         };
         assert!(matches!(self.apply(create), CommandOutcome::TokenCreated { .. }));
         let joined = self

@@ -194,7 +194,13 @@ fn a_request_may_contain_only_commands_that_its_sender_is_allowed_to_send() {
 #[test]
 fn only_administrators_may_send_requests_that_the_leader_turns_into_commands() {
     let ops = [
-        WriteOp::TokenCreate { role: Role::Worker, ttl_ms: 1, uses: 1, labels: None },
+        WriteOp::TokenCreate {
+            role: Role::Worker,
+            ttl_ms: 1,
+            uses: 1,
+            labels: None,
+            opens_device_port: false,
+        },
         WriteOp::NodeRemove("n1".into()),
         WriteOp::NodeDrain { node: "n1".into(), drain: true },
         WriteOp::NodePrefer { node: "n1".into(), role: Role::Worker },

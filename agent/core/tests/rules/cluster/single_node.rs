@@ -122,7 +122,13 @@ fn a_new_leader_decides_about_a_join_only_when_its_state_is_up_to_date() {
     let before = world.disk.hard_state.clone();
     let token = world.ask(
         Principal::Admin,
-        WriteOp::TokenCreate { role: Role::Worker, ttl_ms: 60_000, uses: 1, labels: None },
+        WriteOp::TokenCreate {
+            role: Role::Worker,
+            ttl_ms: 60_000,
+            uses: 1,
+            labels: None,
+            opens_device_port: false,
+        },
     );
     let Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. } = token else {
         panic!("{token:?}")

@@ -47,7 +47,13 @@ fn ask(world: &mut World, principal: Principal, request: Request) -> Answer {
 pub fn token(world: &mut World, ttl_ms: u64) -> String {
     match world.ask(
         Principal::Admin,
-        WriteOp::TokenCreate { role: Role::Worker, ttl_ms, uses: 9, labels: None },
+        WriteOp::TokenCreate {
+            role: Role::Worker,
+            ttl_ms,
+            uses: 9,
+            labels: None,
+            opens_device_port: false,
+        },
     ) {
         Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. } => {
             token.splitn(3, '-').nth(2).expect("three parts").into()
@@ -92,6 +98,7 @@ pub fn report_of(
         applied: 0,
         is_leader: false,
         is_duplicate: false,
+        is_at_device_port: false,
         state: None,
         address: format!("127.0.0.{id}:1"),
         cpus: 1,

@@ -58,7 +58,13 @@ fn a_token_of_the_oldest_data_works_before_and_after_the_upgrade_is_finished() {
     world.advance(5_000);
     let created = world.ask(
         Principal::Admin,
-        WriteOp::TokenCreate { role: Role::Worker, ttl_ms: 3_600_000, uses: 9, labels: None },
+        WriteOp::TokenCreate {
+            role: Role::Worker,
+            ttl_ms: 3_600_000,
+            uses: 9,
+            labels: None,
+            opens_device_port: false,
+        },
     );
     let Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. } = created else {
         panic!("{created:?}")

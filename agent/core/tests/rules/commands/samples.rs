@@ -87,7 +87,7 @@ samples! {
         Command::Configure(with_range()), Command::Configure(with_heartbeat()), Command::Configure(with_email())],
     KvSet: [Command::KvSet { key: "colour".into(), value: vec![1, 2] }],
     KvDelete: [Command::KvDelete("colour".into())],
-    TokenCreate: [token(Role::Manager), labelled_token()],
+    TokenCreate: [token(Role::Manager), labelled_token(), token_for_port_443()],
     TokenRevoke: [Command::TokenRevoke("t1".into())],
     NodeRemove: [Command::NodeRemove(NodeId(2))],
     InstanceSet: [instance_set(InstanceDesired::Stopped)],
@@ -133,6 +133,7 @@ samples! {
     }],
     Fleet: [Command::Fleet(fleet_key())],
     DeviceReturn: [Command::DeviceReturn { node: NodeId(1), volumes: DeviceVolumes { used: [("buffer@*".into(), 1)].into(), unused: [("old".into(), 2)].into() } }],
+    DevicePort: [Command::DevicePort { node: NodeId(1), is_used: true }],
     FeatureLevelRaise: [Command::FeatureLevelRaise(6)],
     StateCheck: [Command::StateCheck],
     DnsName: [Command::DnsName { name: "example.org".into(), is_set: true }],
@@ -762,6 +763,7 @@ fn token(role: Role) -> Command {
         uses: 2,
         labels: None,
         key: None,
+        opens_device_port: None,
     }
 }
 
@@ -778,7 +780,16 @@ fn labelled_token() -> Command {
         uses: 2,
         labels,
         key,
+        opens_device_port: None,
     }
+}
+
+fn token_for_port_443() -> Command {
+    let mut command = labelled_token();
+    if let Command::TokenCreate { role, opens_device_port, .. } = &mut command {
+        (*role, *opens_device_port) = (Role::Device, Some(true));
+    }
+    command
 }
 
 fn instance_end(why: EndReason) -> Command {

@@ -281,6 +281,7 @@ impl Walker {
             Command::NodeArchitecture { node, .. }
             | Command::NodeHostname { node, .. }
             | Command::NodeBoot { node, .. }
+            | Command::DevicePort { node, .. }
             | Command::DeviceProgram { node, .. }
             | Command::NodePaths { node, .. }
             | Command::PathAbandon { node, .. }

@@ -9,6 +9,7 @@ mod images;
 mod names;
 mod network;
 mod placement;
+mod port;
 pub mod reports;
 mod updates;
 mod upgrades;

@@ -10,8 +10,16 @@ use disco_model::cluster::node::ROLE_LABEL;
 
 fn token(log: &mut Log, id: &str, role: Role, uses: u32) {
     let (id, hash) = (id.into(), vec![1]);
-    let create =
-        Command::TokenCreate { id, hash, role, ttl_ms: HOUR, uses, labels: None, key: None };
+    let create = Command::TokenCreate {
+        id,
+        hash,
+        role,
+        ttl_ms: HOUR,
+        uses,
+        labels: None,
+        key: None,
+        opens_device_port: None,
+    };
     assert_eq!(code(&log.apply(create)), "ok");
 }
 

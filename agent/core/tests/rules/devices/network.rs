@@ -45,11 +45,11 @@ fn on_each(key: &str, value: &str, spec: ServiceSpec) -> ServiceSpec {
     }
 }
 
-fn on_devices(spec: ServiceSpec) -> ServiceSpec {
+pub fn on_devices(spec: ServiceSpec) -> ServiceSpec {
     on_each(ROLE_LABEL, "device", spec)
 }
 
-fn publishing(public: u16, spec: ServiceSpec) -> ServiceSpec {
+pub fn publishing(public: u16, spec: ServiceSpec) -> ServiceSpec {
     let port = PortSpec { port: 80, public: Some(public), udp: false, at: None, scope: None };
     ServiceSpec { ports: vec![port], ..spec }
 }
@@ -256,7 +256,13 @@ fn the_plan_names_the_services_that_devices_can_reach() {
 }
 
 fn enrol(world: &mut World, role: Role, id: u64) {
-    let create = WriteOp::TokenCreate { role, ttl_ms: 3_600_000, uses: 9, labels: None };
+    let create = WriteOp::TokenCreate {
+        role,
+        ttl_ms: 3_600_000,
+        uses: 9,
+        labels: None,
+        opens_device_port: false,
+    };
     let Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. } =
         world.ask(Principal::Admin, create)
     else {

@@ -19,7 +19,13 @@ use disco_model::{
 
 /// Lets the nodes `ids` join with this role. They are named `nID`.
 pub fn enrol(world: &mut World, role: Role, ids: impl IntoIterator<Item = u64>) {
-    let create = WriteOp::TokenCreate { role, ttl_ms: 60_000, uses: 99, labels: None };
+    let create = WriteOp::TokenCreate {
+        role,
+        ttl_ms: 60_000,
+        uses: 99,
+        labels: None,
+        opens_device_port: false,
+    };
     let answer = world.ask(Principal::Admin, create);
     let Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. } = answer else {
         panic!("{answer:?}")

@@ -168,6 +168,7 @@ fn join(cluster: &mut Cluster, role: Role, labels: &[(&str, &str)]) -> CommandOu
         uses: 1,
         labels: Some(Default::default()),
         key: Some(TokenKey(vec![1; 32])),
+        opens_device_port: None,
     });
     let node = JoiningNode {
         id: SHOP,

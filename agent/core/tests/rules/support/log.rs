@@ -97,6 +97,7 @@ impl Log {
             uses,
             labels: None,
             key: None,
+            opens_device_port: None,
         })
     }
 }

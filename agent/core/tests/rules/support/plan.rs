@@ -64,6 +64,7 @@ pub fn node(id: u64, state: NodeState, member: Option<u64>) -> NodeRecord {
         token: None,
         program: None,
         last_memory_kill: None,
+        uses_device_port: None,
         shutdown: None,
         machine_boot: None,
         host: None,

@@ -97,7 +97,13 @@ impl Fleet {
         write(&mut world, Command::Scale(1));
 
         let labels = None;
-        let op = WriteOp::TokenCreate { role: Role::Device, ttl_ms: DAY_MS, uses: devices, labels };
+        let op = WriteOp::TokenCreate {
+            role: Role::Device,
+            ttl_ms: DAY_MS,
+            uses: devices,
+            labels,
+            opens_device_port: false,
+        };
         let id = RequestId { client: 1 << 40, sequence: 1 };
         let answer = world.ask(None, Request::Write { id, op, sender: None }, 5_000);
         let Some(Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. }) = answer

@@ -98,6 +98,7 @@ impl World {
             ttl_ms: TOKEN_TTL_MS,
             uses: uses(guest),
             labels: Some(labels),
+            opens_device_port: false,
         });
         true
     }

@@ -276,6 +276,7 @@ impl World {
             ttl_ms: SHORT_TTL_MS,
             uses: 9,
             labels: None,
+            opens_device_port: false,
         });
     }
 

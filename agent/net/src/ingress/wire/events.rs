@@ -316,6 +316,26 @@ impl Socket {
         Poll::Ready(Ok(count))
     }
 
+    /// Shows `decide` the bytes that have arrived, and again whenever more arrive, until it returns
+    /// a result. The bytes stay in the socket. Yields `None` if `buffer` is full or the peer has
+    /// closed its side before that.
+    pub(crate) fn poll_peek<T>(
+        &self,
+        cx: &Context<'_>,
+        buffer: &mut [u8],
+        decide: impl FnOnce(&[u8]) -> Option<T>,
+    ) -> Poll<io::Result<Option<T>>> {
+        let flags = RecvFlags::DONTWAIT | RecvFlags::PEEK;
+        let (count, _) =
+            ready!(self.poll_when_readable(cx, || recv(&self.file, &mut *buffer, flags)))?;
+        let decision = decide(&buffer[..count]);
+        if decision.is_some() || count == 0 || count == buffer.len() || self.state.has_ended.get() {
+            return Poll::Ready(Ok(decision));
+        }
+        self.state.is_empty.set(true);
+        self.state.wait(cx)
+    }
+
     /// Runs `take`, a read or an accept, once the socket is readable. Yields to other sockets after
     /// `READS_PER_YIELD` calls.
     fn poll_when_readable<T>(

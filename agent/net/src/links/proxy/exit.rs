@@ -62,10 +62,14 @@ const UNUSED_CARRIER_TIMEOUT: Duration =
 pub(in crate::links) async fn serve(
     shared: Rc<LinksState>,
     socket: Async<TcpStream>,
+    is_at_device_port: bool,
 ) -> io::Result<()> {
     // Box the futures of the short-lived steps, so that their memory is freed while the connection
     // stays open.
     let carrier = Box::pin(Carrier::accept(&shared.keys, socket)).await?;
+    if is_at_device_port && !shared.settings().table.admits_at_device_port(carrier.node) {
+        return Err(io::Error::new(ErrorKind::PermissionDenied, "this port admits only devices"));
+    }
     let first_message =
         with_timeout(UNUSED_CARRIER_TIMEOUT, carrier.next_message(&shared.buffers)).await?;
     match first_message {

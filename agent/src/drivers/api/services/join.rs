@@ -10,6 +10,7 @@
 use crate::drivers::api::{
     Api,
     activity::ActivityKind,
+    authorizer::{denied, is_at_device_port},
     signing_error,
     throttle::{REFUSAL_DELAY, source_of},
 };
@@ -18,6 +19,7 @@ use disco_model::{
         codec,
         limits::{ADDRESS_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX},
     },
+    cluster::node::{ROLE_LABEL, Role},
     cluster::program::FEATURE_LEVEL_MIN,
     cluster::token::{PresentedToken, TokenKey},
     command::JoiningNode,
@@ -61,6 +63,7 @@ impl Join for JoinService {
             .and_then(|caller| caller.session)
             .map(Vec::from)
             .unwrap_or_default();
+        let is_at_device_port = is_at_device_port(&request);
         let request = request.into_inner();
         let _refusal_permit = if self.0.is_invited(&request, &session).await {
             // The caller has a valid token. Mark its connection as trusted, so that the server
@@ -79,8 +82,13 @@ impl Join for JoinService {
         };
 
         self.0.activity.note(ActivityKind::ClientRequest);
-        let wire = Wire::Join(v1::JoinForward { request: Some(request), session });
+        let wire =
+            Wire::Join(v1::JoinForward { request: Some(request), session, is_at_device_port });
         match self.0.route_to_leader(Principal::Joiner, wire).await {
+            // A server that has joined already can repeat its request, whatever its token.
+            Ok(Reply::Join(reply)) if is_at_device_port && !reply.is_device => {
+                Err(denied(disco_pki::Refusal::NotADevice.to_string()))
+            }
             Ok(Reply::Join(reply)) => Ok(Response::new(reply)),
             Ok(_) => Err(wrong_reply()),
             Err(refusal) => {
@@ -153,6 +161,19 @@ impl Api {
             feature_level: request.feature_level,
         };
         Ok(Ask::Join { token, node })
+    }
+
+    /// Like `joining`, for a request that a manager has received. At the port for devices, the node
+    /// gets the label with which the cluster refuses a token for servers.
+    pub(crate) fn forwarded_join(&self, forwarded: v1::JoinForward) -> Result<Ask, Status> {
+        let request = forwarded.request.ok_or_else(|| refuse("invalid", "`request` is missing"))?;
+        let mut question = self.joining(request, &forwarded.session)?;
+        if forwarded.is_at_device_port
+            && let Ask::Join { node, .. } = &mut question
+        {
+            node.labels.insert(ROLE_LABEL.into(), Role::Device.as_str().into());
+        }
+        Ok(question)
     }
 
     /// Verifies the signature of a join request. The joining node signs with its token's secret,

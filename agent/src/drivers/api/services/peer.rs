@@ -158,7 +158,9 @@ impl Peer for PeerService {
         };
 
         let known_edition = request.get_ref().known_edition;
-        let report = from_proto::report(request.into_inner(), from)?;
+        let is_at_device_port = crate::drivers::api::authorizer::is_at_device_port(&request);
+        let mut report = from_proto::report(request.into_inner(), from)?;
+        report.is_at_device_port = is_at_device_port;
         self.0.check_node_release(report.feature_level).await?;
         match self.0.replica.ask(Principal::Node(from), Ask::Report(report)).await {
             Answer::Reported {

@@ -123,7 +123,10 @@ pub(in crate::commands) async fn take_over(
 
     let key = fleet_key::unlock(&session, &view).await?;
     let status = session.client.status(false).await.context(what)?;
-    provider::open_to_devices(&session.context, session.out, yes, &status).await?;
+    // The restore has opened port 443 for the devices that use it.
+    if status.nodes.iter().any(|node| node.role == "device" && !node.uses_device_port) {
+        provider::open_to_devices(&session.context, session.out, yes, &status).await?;
+    }
     let devices = counted(view.devices, "device");
     let reply = fleet_key::sign(&mut session.client, &key, view).await?;
     session.changed(

@@ -671,6 +671,7 @@ impl Replica {
             is_departing: self.departs(),
             is_shutting_down: self.is_shutting_down(),
             is_duplicate: false,
+            is_at_device_port: false,
             state: self.state_facts().map(Box::new),
             troubles: self.contact.troubles.list().to_vec(),
             conditions,

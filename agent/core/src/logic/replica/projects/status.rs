@@ -41,6 +41,7 @@ pub(in crate::logic::replica) fn project_status(
         finishing_opens,
         // These describe the cluster and its nodes.
         cluster: _,
+        is_device_port_open: _,
         cluster_name: _,
         seeds: _,
         leader: _,

@@ -143,7 +143,7 @@ impl Replica {
         let mut token = None;
         let command = match op {
             WriteOp::Command(command) => self.prepare_client_command(command)?,
-            WriteOp::TokenCreate { role, ttl_ms, uses, labels } => {
+            WriteOp::TokenCreate { role, ttl_ms, uses, labels, opens_device_port } => {
                 // Create a join token for an administrator. A retry of the request gets the same
                 // one.
                 let new_token = token::person_token(keyring()?, &self.state.ca, id);
@@ -158,7 +158,16 @@ impl Replica {
                 // an empty list of labels means no restriction.
                 let labels = labels
                     .filter(|labels| !labels.is_empty() || self.state.allows(levels::TOKEN_LIMITS));
-                Command::TokenCreate { id: new_token.id, hash, role, ttl_ms, uses, labels, key }
+                Command::TokenCreate {
+                    id: new_token.id,
+                    hash,
+                    role,
+                    ttl_ms,
+                    uses,
+                    labels,
+                    key,
+                    opens_device_port: opens_device_port.then_some(true),
+                }
             }
             WriteOp::Batch(writes) => {
                 Command::Batch(batch_of(&self.state, writes).map_err(WriteError::InBatch)?)

@@ -60,6 +60,7 @@ pub(in crate::logic::state) fn new_node_record(
         label_limits: None,
         token: None,
         program: None,
+        uses_device_port: None,
         last_memory_kill: None,
         shutdown: None,
         machine_boot: None,
@@ -87,6 +88,9 @@ impl State {
                 record.labels.as_ref().map(|it| self.check_claims_no_role(it))
         {
             return CommandOutcome::refused("invalid", reason);
+        }
+        if let Err(refused) = self.check_token_can_open_port(&record) {
+            return refused;
         }
         if self.tokens.len() >= TOKENS_MAX {
             let Some(oldest) = self.oldest_unusable_token() else {
@@ -220,6 +224,9 @@ impl State {
             JoinCredential::Token(token_id) => {
                 if node.is_device() {
                     node.token = Some(token_id.clone());
+                    // The device may have used the token up, and needs the port for its first report.
+                    node.uses_device_port =
+                        self.tokens.get(token_id).and_then(|token| token.opens_device_port);
                 }
                 // The joining node may claim to run on a certain machine. A join token does not
                 // prove that, so discard the claim.

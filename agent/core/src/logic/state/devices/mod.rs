@@ -8,6 +8,7 @@ mod fleet_key;
 mod names;
 mod network;
 mod placement;
+mod port;
 pub(super) mod problems;
 mod release;
 mod take_over;

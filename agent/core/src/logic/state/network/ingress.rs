@@ -242,14 +242,19 @@ impl State {
 /// Not frozen: replaying the log never calls these methods.
 impl State {
     /// Builds the table with which a node's ingress serves HTTP requests: one route for each public
-    /// name, with the tasks that may answer it and options such as authentication. The table is
-    /// empty if the node serves no public names. `decrypt` returns the value of a secret.
+    /// name, with the tasks that may answer it and options such as authentication. The table has
+    /// no routes if the node serves no public names. `decrypt` returns the value of a secret.
     pub fn ingress_table_for(
         &self,
         node: NodeId,
         decrypt: impl Fn(&SecretName) -> Option<SecretValue>,
     ) -> IngressTable {
-        let mut table = IngressTable::default();
+        // A device may have to call any server, so the label `ingress` does not matter for devices.
+        let admits_devices = !self.is_device(node) && self.is_device_port_open();
+        let mut table = IngressTable { admits_devices, ..IngressTable::default() };
+        if admits_devices {
+            table.trusted_proxies.clone_from(&self.settings.trusted_proxies);
+        }
         if !self.serves_public_names(node) {
             return table;
         }

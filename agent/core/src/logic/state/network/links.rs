@@ -57,7 +57,10 @@ impl State {
     pub fn link_table_for(&self, node: NodeId) -> LinkTable {
         match self.nodes.get(&node).filter(|node| node.is_device()) {
             Some(device) => self.link_table_of_device(device),
-            None => self.build_link_table(node),
+            None => LinkTable {
+                servers: self.is_device_port_open().then(|| self.server_ids().collect()),
+                ..self.build_link_table(node)
+            },
         }
     }
 

@@ -81,6 +81,7 @@ impl State {
                 }
                 let users = users_by_number.entry(number).or_default();
                 self.check_port_not_reserved(project, name, port, http_service)?;
+                self.check_port_not_for_devices(&project.short_name(name), port)?;
                 self.check_port_not_taken(project, name, port, users)?;
                 users.push((name, port));
             }

@@ -14,7 +14,7 @@ use crate::logic::{
 };
 use disco_model::{
     base::{ids::RequestTicket, limits::SCRIPT_CALLS_MAX},
-    network::open_port::open_ports,
+    network::open_port::{open_ports, with_device_port},
     projects::{
         builds::PlannedBuilds,
         permissions::Permissions,
@@ -595,7 +595,10 @@ impl Replica {
             unchecked_images: report.unchecked_images,
             reused_volumes: plan::reused_volumes(state, &declared),
             local_files,
-            open_ports: open_ports(other_projects_specs.chain(project_specs.clone())),
+            open_ports: with_device_port(
+                open_ports(other_projects_specs.chain(project_specs.clone())),
+                state.is_device_port_open(),
+            ),
             project_ports: open_ports(project_specs),
             nodes_max: node_range.map(|range| range.max),
             disks,

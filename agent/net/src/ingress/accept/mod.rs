@@ -1,6 +1,9 @@
 //! Accepts the connections of visitors (HTTP clients outside the cluster) in the ingress, which is
 //! the cluster's reverse proxy. Reads the PROXY protocol header and completes the TLS handshake.
 
+pub(super) mod device_channel;
+mod devices;
+
 use super::{
     capacity::{CapacityPermit, ResourceCost},
     connection,
@@ -14,6 +17,7 @@ use super::{
         events::{Socket, now_ms, pause, poll_with_timeout},
     },
 };
+use devices::Arrival;
 use disco_model::network::ingress::VisitorLimit;
 use http::StatusCode;
 use rustix::{io::Errno, net::sockopt};
@@ -21,7 +25,7 @@ use rustls::{Connection, ServerConnection};
 use std::{
     future::poll_fn,
     io,
-    net::{IpAddr, TcpListener},
+    net::{IpAddr, SocketAddr, TcpListener},
     os::fd::OwnedFd,
     rc::Rc,
     task::{Context, Poll, ready},
@@ -59,10 +63,10 @@ pub(super) fn prepare(listener: TcpListener) -> io::Result<Socket> {
 pub(super) async fn accept(shared: Rc<IngressState>, listener: Rc<Socket>, is_secure: bool) {
     loop {
         match poll_fn(|cx| listener.poll_accept(cx)).await {
-            Ok((socket, Some(peer_address))) => {
-                let peer_address = peer_address.ip().to_canonical();
+            Ok((socket, Some(mut peer_address))) => {
+                peer_address.set_ip(peer_address.ip().to_canonical());
                 if let Some(permit) =
-                    shared.reserve_capacity(ResourceCost::CONNECTION, peer_address)
+                    shared.reserve_capacity(ResourceCost::CONNECTION, peer_address.ip())
                 {
                     shared.connections.set(shared.connections.get() + 1);
                     shared
@@ -90,7 +94,7 @@ pub(super) async fn accept(shared: Rc<IngressState>, listener: Rc<Socket>, is_se
 async fn serve(
     shared: Rc<IngressState>,
     socket: OwnedFd,
-    peer_address: IpAddr,
+    peer_address: SocketAddr,
     permit: CapacityPermit,
     is_secure: bool,
 ) {
@@ -122,20 +126,36 @@ fn speaks_http2(wire: &WireStream) -> bool {
 /// replaced by a capacity reservation that is charged to that client's address.
 ///
 /// Returns the context that the connection's requests share, and the stream to read them from.
-/// Returns `None` if the connection must be closed.
+/// Returns `None` if the connection must be closed, or was a device's and has gone to the daemon.
 async fn set_up_connection(
     shared: &Rc<IngressState>,
     socket: OwnedFd,
-    peer_address: IpAddr,
+    peer_address: SocketAddr,
     mut permit: CapacityPermit,
     is_secure: bool,
 ) -> Option<(Rc<ConnectionContext>, Rc<WireStream>)> {
     let mut wire = WireStream::new(socket).ok()?;
     let mut peer = ClientPeer {
-        address: peer_address,
-        is_proxy: shared.routing_table.current().is_trusted_proxy(peer_address),
+        address: peer_address.ip(),
+        is_proxy: shared.routing_table.current().is_trusted_proxy(peer_address.ip()),
         tls_server_name: None,
     };
+    let first_bytes_timeout_ms =
+        if peer.is_proxy { connection::IDLE_MS } else { HANDSHAKE_TIMEOUT_MS };
+
+    // Devices may share the port for HTTPS.
+    if is_secure
+        && shared.routing_table.current().admits_devices
+        && let Arrival::Device(prefix) =
+            devices::recognize(&wire.socket, peer.is_proxy, first_bytes_timeout_ms).await?
+    {
+        let daemon = shared.device_channel.borrow().clone()?;
+        let passing = Box::pin(devices::hand_over(&daemon, &wire.socket, peer_address, prefix));
+        if let Err(error) = passing.await {
+            log::debug!("{peer_address}: cannot pass a device on to the daemon: {error}");
+        }
+        return None;
+    }
 
     // A trusted proxy may name the visitor in a PROXY header. Wait as long as for an idle
     // connection, because load balancers open connections before they need them.
@@ -149,8 +169,7 @@ async fn set_up_connection(
 
     // Wait for the first bytes of TLS or HTTP.
     if wire.input.borrow().is_empty() {
-        let timeout_ms = if peer.is_proxy { connection::IDLE_MS } else { HANDSHAKE_TIMEOUT_MS };
-        poll_with_timeout(timeout_ms, |cx| wire.poll_fill(cx)).await?.ok()?;
+        poll_with_timeout(first_bytes_timeout_ms, |cx| wire.poll_fill(cx)).await?.ok()?;
     }
 
     // An HTTP method starts with an uppercase letter, and a TLS record never does.

@@ -5,6 +5,8 @@
 //! when the whole ClientHello has arrived, and the connection has got one of a limited number of
 //! slots.
 
+pub(crate) mod first_bytes;
+
 use std::{
     io,
     net::TcpStream,
