@@ -597,6 +597,7 @@ fn the_plan_names_the_data_that_a_service_leaves_behind() {
 #[test]
 fn the_plan_names_the_folder_that_several_tasks_leave_behind() {
     use disco_model::projects::{change::ProjectChange, plan_line::PlannedChange};
+    use std::collections::BTreeMap;
     for replicas in [Replicas::Count(2), Replicas::EveryNode] {
         let at_data = |folder: &str| {
             let mut spec = ServiceSpec { replicas, ..with("a", &[folder]) };
@@ -604,7 +605,11 @@ fn the_plan_names_the_folder_that_several_tasks_leave_behind() {
             spec
         };
         let left = |cluster: &Cluster, name: &str, folder: &str| {
-            let services = [(name.to_owned(), at_data(folder))].into();
+            let mut services = BTreeMap::from([(name.to_owned(), at_data(folder))]);
+            if folder == "/srv/x" {
+                // The folder stays in use, so a new service at the same path replaces nothing.
+                services.insert("other".to_owned(), at_data("/srv/z"));
+            }
             let declaration = Declaration { services, ..Declaration::default() };
             let (state, files) = (&cluster.state, Default::default());
             let changes = plan::changes(state, &ProjectName::FIRST, &declaration, &files, false);

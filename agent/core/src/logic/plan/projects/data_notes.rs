@@ -581,7 +581,12 @@ impl<'a> DataNotes<'a> {
         }
 
         let staying = || declared.iter().filter(|(name, _)| stays(name));
-        let used_sources = || staying().flat_map(|(_, spec)| spec.stateful_mounts());
+        let used_sources = || {
+            staying().flat_map(|(_, spec)| {
+                let written = spec.bind_mounts().filter(|(_, is_writable)| *is_writable);
+                spec.stateful_mounts().chain(written.map(|(path, _)| path))
+            })
+        };
         sources.retain(|(source, _)| used_sources().all(|used| !per_node::covers(used, source)));
         sources
     }
