@@ -139,10 +139,21 @@ pub async fn open_device_port(
     yes: bool,
     status: &v1::Status,
 ) -> Result<(), Failure> {
-    let mut desired = status.open_ports.clone().unwrap_or_default();
-    desired.ports.push(v1::OpenPort { port: DEVICE_PORT.into(), udp: false });
+    let port = v1::OpenPort { port: DEVICE_PORT.into(), udp: false };
+    let mut others = status.open_ports.clone().unwrap_or_default();
+    others.ports.retain(|other| *other != port);
+    let mut desired = others.clone();
+    desired.ports.push(port);
+
     let is_closed = |backend: &dyn ProviderBackend| {
-        Ok(!backend.port_changes(context, Some(&desired))?.is_empty())
+        if backend.port_changes(context, Some(&desired))?.is_empty() {
+            return Ok(false);
+        }
+        // The question is about this port alone, so the answer must not change any other.
+        if !backend.port_changes(context, Some(&others))?.is_empty() {
+            return Err(Failure::negative("other ports must change too, so run `disco apply`"));
+        }
+        Ok(true)
     };
     if consent_to_open(context, out, yes, status, DEVICE_PORT, is_closed).await?.is_some() {
         change_ports(context, out, Some(&desired))?;
