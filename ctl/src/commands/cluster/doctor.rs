@@ -167,13 +167,17 @@ impl Diagnosis {
         let mut client = Client::open(context, spawner)?;
         let status = status_even_if_stale(&mut client).await?;
         let requested_at_ms = now_ms();
-        let usage = client.usage_with_trials().await.context("cannot ask the nodes")?;
+        let usage = client.usage().await.context("cannot ask the nodes")?;
         self.findings.extend(problems(&status));
         self.findings.extend(machines(&status, &usage, &(requested_at_ms..=now_ms())));
-        self.findings.extend(container_obstacles(&usage));
         // The ports are probed from outside. With `--socket`, this machine is a node itself.
         if context.socket.is_none() {
             self.findings.extend(super::doctor_ports::check(&status, &usage, spawner).await);
+        }
+        // The trials are a call of their own, because the time that they take would hide a wrong clock.
+        match client.usage_with_trials().await.context("cannot try containers on the nodes") {
+            Ok(trials) => self.findings.extend(container_obstacles(&trials)),
+            Err(failure) => self.findings.push(Finding::warning("containers_fail", failure)),
         }
         for node in status.servers().filter(|node| !node.is(NodeState::Left)) {
             let node_usage = usage

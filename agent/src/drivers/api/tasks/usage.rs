@@ -118,7 +118,9 @@ pub(crate) async fn for_request(
         && let Some(host) = &mut usage.host
     {
         let obstacles = proto::with_timeout(TRIAL_MAX, api.runner.container_obstacles()).await;
-        host.container_obstacles = obstacles.unwrap_or_default();
+        host.container_obstacles = obstacles.unwrap_or_else(|| {
+            vec![format!("the trial of a container took more than {} s", TRIAL_MAX.as_secs())]
+        });
     }
     Ok(usage)
 }
