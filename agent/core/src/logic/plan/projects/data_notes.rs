@@ -538,7 +538,9 @@ impl<'a> DataNotes<'a> {
             let is_filled =
                 state.volumes_for(source).any(|(_, volume)| volume.is_filled.is_some() || has_run);
             // A folder to which several tasks write is no volume.
-            let is_folder = state.volume(source).is_none() && state.remembers_folder(source);
+            let is_folder = state.volume(source).is_none()
+                && state.remembers_folder(source)
+                && (has_run || !state.services.contains_key(name));
             let is_still_used = spec.stateful_mounts().any(|used| per_node::covers(used, source))
                 || mounts(spec).any(|mount| self.current_source(mount) == source);
             // This apply may copy the volume's content into another volume (a merge). Then no data
