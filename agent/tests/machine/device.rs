@@ -36,6 +36,8 @@ done";
 const POWER_OFF: &str = "systemctl daemon-reload; rm -f /run/booted; systemctl stop multi-user.target \
                          disco disco-runner";
 
+type Step = (&'static str, fn(&mut Fleet));
+
 /// The cluster that the device joins.
 struct Fleet {
     daemon: Daemon,
@@ -49,7 +51,7 @@ pub fn from_card_to_node() {
     run(MODULES);
     run(BOOT_UNITS);
     let mut fleet = Fleet::start();
-    let steps: [(&str, fn(&mut Fleet)); 3] = [
+    let steps: [Step; 3] = [
         ("a system in memory is refused, and does not join", in_memory),
         ("a card that cannot join finishes booting", boots_without_a_server),
         ("missing modules are a warning", warns_about_modules),

@@ -253,7 +253,7 @@ mod tests {
         assert_eq!(
             usage(&["token", "create"]),
             "disco token create --role ROLE [--ttl TIME] [--uses N] [--labels KEY=VALUE,…] \
-             [-y, --yes]"
+             [--port 443] [-y, --yes]"
         );
         assert_eq!(usage(&["token", "revoke"]), "disco token revoke ID");
         for spec in table::commands().filter(|spec| spec.flags.iter().any(|flag| flag.required)) {

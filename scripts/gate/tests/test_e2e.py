@@ -49,7 +49,7 @@ class Names(unittest.TestCase):
             ("projects/ship:deploy:migration", ["projects/ship --nodes 1 migration"]),
             ("compose/parity:stop-order", ["compose/parity --nodes 1 --own-machine stop-order"]),
             ("compose/parity:three-nodes:folder-", ["compose/parity --nodes 3 folder-"]),
-            ("network/", ["network/edge", "network/network", "network/protection", "network/transfers", "network/visitors"]),
+            ("network/", [f"network/{name}" for name in ("device-port", "edge", "network", "protection", "transfers", "visitors")]),
         ):
             self.assertEqual(commands(word), wanted, word)
 

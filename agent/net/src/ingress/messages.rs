@@ -65,7 +65,7 @@ pub enum Message {
         follow: bool,
     },
     /// Announces that the daemon will next pass the socket on which it takes the connections of
-    /// devices. The process sends each as a descriptor, followed by an [`EncodedAddress`].
+    /// devices. The process sends each as a descriptor, followed by an `EncodedAddress`.
     #[n(14)]
     DeviceChannel,
     /// The answer is [`crate::lifecycle::ProcessInfo`].

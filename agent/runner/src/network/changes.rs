@@ -69,7 +69,10 @@ pub(crate) async fn follow(
 
         let ipv6_due = followed.ipv6_due;
         let machine_changed = async {
-            let file_changed = async { Ok(files.until_changed().await) };
+            let file_changed = async {
+                files.until_changed().await;
+                Ok(())
+            };
             let is_due = async {
                 ipv6_due.map_or_else(Timer::never, Timer::at).await;
                 Ok(())

@@ -228,6 +228,7 @@ impl Rig {
             route("plain.example.org", None),
         ];
         let mut table = IngressTable {
+            admits_devices: false,
             awaiting_task: Vec::new(),
             leaving_tasks: Vec::new(),
             routes,
