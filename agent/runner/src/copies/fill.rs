@@ -434,6 +434,7 @@ impl StagingFolder<'_> {
             return Ok(());
         }
         let marker = self.change_marker();
+        let was_changed = marker.exists();
         File::create(&marker).and_then(|_| sync_folder_of(&marker)).map_err(write_error)?;
 
         let source = (&*full_snapshot_id(repository, snapshot)?, SNAPSHOT_DATA_FOLDER);
@@ -449,6 +450,10 @@ impl StagingFolder<'_> {
             // Without a callback for damaged files, the first one fails the restore.
             None => unfinished.catch_up(repository, secret, source, None),
         };
+        // A failed attempt either leaves the earlier state whole, or makes the next one start here.
+        if result.is_err() && !was_changed {
+            fs::remove_file(&marker).map_err(write_error)?;
+        }
         match result {
             Ok(restored) => {
                 self.check_owners_restored(restored.without_owner, &data)?;
