@@ -636,7 +636,7 @@ interface ServiceSpec {
    * image has run on a volume; `rollback: true` allows that too (docs/concepts/updates.md).
    * `only`, like "ring=test", sends this version only to the devices with that label (docs/reference/devices.md).
    */
-  update?: { order?: "start-first" | "stop-first"; parallel?: number; rollback?: boolean; deadline?: Duration; before?: (string | Secret)[]; only?: string };
+  update?: { order?: "start-first" | "stop-first"; parallel?: number; rollback?: boolean; deadline?: Duration; before?: (string | Secret)[]; only?: string; monitor?: Duration };
 }
 /** The options of a container. They need `image`. */
 interface ServiceSpec {

@@ -682,6 +682,24 @@ pub enum Command {
         #[n(1)]
         node: NodeId,
     },
+    /// Begins or ends a device's turn in an update (feature level 15).
+    #[n(444)]
+    DeviceTurn {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        change: crate::services::task::turn::TurnChange,
+    },
+    /// Gives the device `to` the versions of the lost or removed device `from`, and those of its
+    /// labels that it lacks (feature level 15).
+    #[n(445)]
+    DeviceInherit {
+        /// A name or an id.
+        #[n(0)]
+        from: String,
+        #[n(1)]
+        to: NodeId,
+    },
     /// Carries out these commands in order, or none of them if one is refused (feature level 10).
     #[n(250)]
     Batch(#[n(0)] Vec<Command>),
@@ -762,6 +780,7 @@ impl Command {
             PathAbandon { .. } => admin(11),
             ScaleToReplace { .. } => admin(13),
             NodeSet { .. } | DeviceRelease { .. } | Fleet(_) => admin(14),
+            DeviceInherit { .. } => admin(15),
 
             // Clients cannot request these commands directly. They send another `WriteOp`, from
             // which the leader makes the command.
@@ -805,6 +824,7 @@ impl Command {
             ServiceStopFirst { .. } => leader(11),
             ServiceRerun(_) => leader(12),
             ServiceLateUpdate { .. } => leader(14),
+            DeviceTurn { .. } => leader(15),
             // A piece is a part of a large command, whose size the leader has checked as a whole.
             Piece { .. } => leader(8),
         }
@@ -813,6 +833,9 @@ impl Command {
 
 /// Returns the feature level of the newest field that a task's report uses.
 fn level_of_report(task: &TaskReport) -> u32 {
+    if task.has_device_fields() {
+        return 15;
+    }
     if task.lacks_data()
         || task.has_server_error()
         || task.baseline.is_some()

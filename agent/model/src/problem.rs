@@ -528,6 +528,26 @@ coded! {
             "service {service}: the update failed on {node}: {why}; `disco service restart {service}` \
              tries again",
 
+        /// A task on a device is in a crash loop, cannot start, or does not get ready. The other
+        /// devices are not affected.
+        DownOnDevice = "down_on_device" { service: String, node: String, why: String, since_ms: u64 } => {
+            format!(
+                "service {service} is down on {node} since {}: {why}; `disco logs {service} --node \
+                 {node}` shows its output",
+                utc(*since_ms)
+            )
+        },
+
+        /// A device's download has made no progress for `update.deadline`. The device keeps its tasks,
+        /// and keeps trying.
+        DownloadStalled = "download_stalled" { service: String, node: String, why: String } =>
+            "service {service}: the download on {node} makes no progress: {why}",
+
+        /// A device lacks an update, and cannot upgrade to the release of Disco that it needs for
+        /// that. It keeps its tasks.
+        DeviceTooOld = "device_too_old" { node: String, why: String } =>
+            "device {node} gets no updates until it runs the cluster's release: {why}; run `disco upgrade`",
+
         /// The service's migration (`update.before`) still runs after the default deadline.
         MigrationLate = "migration_late" { service: String, why: String } =>
             "service {service}: `update.before` is late: {why}",
@@ -1080,6 +1100,11 @@ impl Problem {
             UpdateFailedOnNode { service, node, .. } => {
                 format!("service {service} update on {node}")
             }
+            DownOnDevice { service, node, .. } => format!("service {service} on {node}"),
+            DownloadStalled { service, node, .. } => {
+                format!("service {service} download on {node}")
+            }
+            DeviceTooOld { node, .. } => format!("node {node} release"),
             MigrationLate { service, .. } => format!("service {service} migration"),
             FirstStartLate { service, .. } => format!("service {service} first start"),
             ImportUnfinished { volume, .. } => format!("volume {volume} import"),

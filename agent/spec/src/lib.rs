@@ -237,6 +237,7 @@ mod tests {
                 written_default_deadline: None,
                 only: None,
                 written_rollback: Some(true),
+                monitor_ms: None,
             },
             ..ServiceSpec::default()
         };

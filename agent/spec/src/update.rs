@@ -23,7 +23,7 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     let health_check = spec.health.as_ref().and_then(|health| health.check.as_ref());
     spec.update.rollback = health_check.is_some_and(|check| *check != HealthCheck::Off);
 
-    let allowed_fields = ["order", "parallel", "rollback", "deadline", "before", "only"];
+    let allowed_fields = ["order", "parallel", "rollback", "deadline", "before", "only", "monitor"];
     let Some(update) = fields.nested_object("update", &allowed_fields)? else { return Ok(()) };
     spec.update = read_strategy(&update, &spec.update)?;
     if spec.update.only.is_some() {
@@ -59,6 +59,7 @@ fn read_strategy(update: &Fields, defaults: &UpdateSpec) -> Result<UpdateSpec, S
         written_rollback: rollback,
         written_default_deadline: None,
         only: update.read("only", text)?,
+        monitor_ms: update.read("monitor", duration)?,
         written_start_first: explicit_start_first,
         // With volumes, an explicit `start-first` also lets the old and the new task write to the
         // same data. The image may add volumes later, so set both fields for now. The cluster keeps

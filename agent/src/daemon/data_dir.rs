@@ -17,12 +17,13 @@ use disco_model::{
     },
     network::link::LinkTable,
     query::ManagerAddress,
-    services::task::{NodeOrders, TaskOrder},
+    services::task::{NodeOrders, TaskNumber, TaskOrder, turn::TurnProgress},
 };
 use disco_os::{lock_file, lock_file::LockError, plain_file, process};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use std::{
+    collections::BTreeMap,
     fs::{self, DirBuilder, File},
     io::{self, ErrorKind},
     os::unix::fs::DirBuilderExt,
@@ -64,6 +65,7 @@ const ASSIGNMENT: &str = "assignment";
 /// secrets in that file are encrypted under a different name. Decryption needs the same name, so
 /// neither encrypted part can be passed off as the other.
 const INGRESS: &[u8] = b"assignment/ingress";
+const TASK_SECRETS: &[u8] = b"assignment/task secrets";
 
 /// The content of the file `assignment`: [`NodeOrders`] with encrypted secrets and an encrypted
 /// ingress table. The unencrypted fields have the same CBOR field numbers as in `NodeOrders`, so
@@ -87,6 +89,12 @@ struct Assignment {
     ingress: Option<Vec<u8>>,
     #[n(21)]
     held_images: Option<Vec<u64>>,
+    #[n(42)]
+    #[cbor(default)]
+    turns: BTreeMap<TaskNumber, TurnProgress>,
+    /// `NodeOrders::task_secrets`, encrypted.
+    #[cbor(n(43), with = "minicbor::bytes")]
+    task_secrets: Option<Vec<u8>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -239,8 +247,16 @@ impl DataDir {
             what: error.to_string(),
         };
         // `Assignment` is the file format of the orders. "Sealed" means encrypted.
-        let Assignment { index, tasks, sealed: secrets, links, ingress, held_images } =
-            codec::decode(&bytes).map_err(damaged)?;
+        let Assignment {
+            index,
+            tasks,
+            sealed: secrets,
+            links,
+            ingress,
+            held_images,
+            turns,
+            task_secrets,
+        } = codec::decode(&bytes).map_err(damaged)?;
 
         // The ingress table and the secrets are stored encrypted.
         let ingress = ingress.and_then(|encrypted| cipher.open(INGRESS, &encrypted));
@@ -252,6 +268,9 @@ impl DataDir {
         let secrets = secrets.and_then(|encrypted| cipher.open(ASSIGNMENT.as_bytes(), &encrypted));
         let secrets =
             secrets.map(|secrets| codec::decode(&secrets)).transpose().map_err(damaged)?;
+        let task_secrets = task_secrets.and_then(|encrypted| cipher.open(TASK_SECRETS, &encrypted));
+        let task_secrets =
+            task_secrets.map(|secrets| codec::decode(&secrets)).transpose().map_err(damaged)?;
 
         // The fields that are left empty here are not saved. The leader's next orders supply them.
         Ok(Some(NodeOrders {
@@ -262,6 +281,8 @@ impl DataDir {
             links,
             ingress,
             held_images,
+            turns,
+            task_secrets: task_secrets.unwrap_or_default(),
             lease: None,
             tables: None,
             upcoming_images: None,
@@ -289,6 +310,8 @@ impl DataDir {
             links,
             ingress,
             held_images,
+            turns,
+            task_secrets,
             // Images to pull ahead of an update or a failover. Neither happens without a leader.
             next_images: _,
             upcoming_images: _,
@@ -308,9 +331,12 @@ impl DataDir {
             (!ingress.routes.is_empty()).then(|| sealer.seal(INGRESS, &codec::encode(&ingress)));
         let encrypted_secrets = (!secrets.is_empty())
             .then(|| sealer.seal(ASSIGNMENT.as_bytes(), &codec::encode(&secrets)));
+        let task_secrets = (!task_secrets.is_empty())
+            .then(|| sealer.seal(TASK_SECRETS, &codec::encode(&task_secrets)));
 
+        let sealed = encrypted_secrets;
         let file_content =
-            Assignment { index, tasks, sealed: encrypted_secrets, links, ingress, held_images };
+            Assignment { index, tasks, sealed, links, ingress, held_images, turns, task_secrets };
         self.save(ASSIGNMENT, &codec::encode(&file_content))
     }
 

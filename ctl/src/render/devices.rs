@@ -44,6 +44,7 @@ pub fn lag(service: &v1::Service) -> Option<String> {
     let parts = nonzero(&[
         (devices.absent as usize, "absent"),
         (devices.failed.len(), "failed"),
+        (devices.stalled.len(), "stalled"),
         (devices.excluded as usize, without_label.as_str()),
     ]);
     let detail = parts.strip_prefix(", ").map(|it| format!(" ({it})")).unwrap_or_default();
@@ -66,11 +67,13 @@ pub fn left_behind(service: &v1::Service) -> Vec<String> {
         lines
             .push(format!("{name}: `update.only` leaves out {excluded} without the label {label}"));
     }
-    if !devices.failed.is_empty() {
-        lines.push(format!(
-            "warning: the update of {name} has failed on {}; `disco status` says why",
-            some_of(&devices.failed)
-        ));
+    let faults = [
+        (&devices.failed, format!("the update of {name} has failed")),
+        (&devices.stalled, format!("the update of {name} has stalled")),
+        (&devices.down, format!("{name} is down")),
+    ];
+    for (names, what) in faults.iter().filter(|(names, _)| !names.is_empty()) {
+        lines.push(format!("warning: {what} on {}; `disco status` says why", some_of(names)));
     }
     lines
 }

@@ -104,6 +104,9 @@ pub fn write(
         Wire::NodePrefer(prefer) => {
             WriteOp::NodePrefer { node: prefer.node, role: role(&prefer.role)? }
         }
+        Wire::DeviceInherit(v1::DeviceInherit { from, to }) => {
+            WriteOp::Command(Command::DeviceInherit { from, to: node_id(&to)? })
+        }
         Wire::NodeSet(set) => WriteOp::Command(Command::NodeSet {
             node: set.node.parse().map_err(|_| invalid("node", &set.node))?,
             name: set.name,

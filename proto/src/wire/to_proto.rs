@@ -754,11 +754,15 @@ fn service(
 
 fn device_progress(service: &ServiceView, nodes: &[NodeRecord]) -> Option<v1::DeviceProgress> {
     let devices = service.devices.as_ref()?;
-    let failed = nodes.iter().filter(|node| devices.failed.contains(&node.id));
+    let names = |ids: &[NodeId]| {
+        nodes.iter().filter(|node| ids.contains(&node.id)).map(|node| node.name.clone()).collect()
+    };
     Some(v1::DeviceProgress {
         updated: devices.updated,
         behind: devices.behind.len() as u32,
-        failed: failed.map(|node| node.name.clone()).collect(),
+        failed: names(&devices.failed),
+        stalled: names(&devices.stalled),
+        down: names(&devices.down),
         absent: devices.absent,
         excluded: devices.excluded,
         only: service.record.spec().update.only.clone().unwrap_or_default(),

@@ -299,3 +299,6 @@ pub(crate) const HELD_IMAGES: u32 = 15;
 pub(crate) const SECRETS_IN_ALL_FIELDS: u32 = 14;
 /// Devices, and what global services have gained with them: volumes, and updates that stop first.
 pub const DEVICES: u32 = 14;
+/// A device gets a whole update in one turn, and judges it. The state records each device's versions,
+/// with the values of their secrets.
+pub const TURNS: u32 = 15;

@@ -3,7 +3,10 @@
 //! A task with a volume must end before its successor starts. Without the early fetch, the service
 //! would be down for the whole download.
 
-use super::task_note::DetailedNote;
+use super::{
+    task::{BACKOFF_MS_MAX, FETCH_AGAIN_MS, exponential_backoff_ms},
+    task_note::DetailedNote,
+};
 use disco_model::{
     projects::secret::SecretValue,
     services::{
@@ -12,6 +15,47 @@ use disco_model::{
     },
 };
 use std::collections::BTreeMap;
+
+/// The longest pause between two attempts of a stalled download. Each one costs a device traffic.
+const STALLED_PAUSE_MS_MAX: u64 = 30 * BACKOFF_MS_MAX;
+
+/// The attempts to fetch one image.
+#[derive(Default)]
+pub(super) struct Download {
+    pub failures: u32,
+    best_percent: u8,
+    /// When the first attempt has failed that got no further than the earlier ones.
+    stuck_since: Option<u64>,
+    /// See `TaskReport::stalled`.
+    pub stalled: Option<String>,
+}
+
+impl Download {
+    pub(super) fn handle_progress(&mut self, percent: u8) {
+        if percent > self.best_percent {
+            *self = Download { best_percent: percent, ..Download::default() };
+        }
+    }
+
+    /// Records a failed attempt, and returns when to make the next one. On a device, the download
+    /// stalls after `deadline_ms` without progress, and the pauses then grow with that time.
+    pub(super) fn handle_failure(
+        &mut self,
+        reason: &str,
+        deadline_ms: Option<u64>,
+        now: u64,
+    ) -> u64 {
+        let retry_at = now + exponential_backoff_ms(FETCH_AGAIN_MS, self.failures);
+        self.failures += 1;
+        let Some(deadline_ms) = deadline_ms else { return retry_at };
+        let stalls_at = *self.stuck_since.get_or_insert(now) + deadline_ms;
+        if now < stalls_at {
+            return retry_at.min(stalls_at);
+        }
+        self.stalled = Some(DetailedNote::new(TaskNote::ImageNotFetched, reason).sentence());
+        retry_at.max(now + ((now - stalls_at) / 4).min(STALLED_PAUSE_MS_MAX))
+    }
+}
 
 /// The images that the leader wants on this node, keyed by the running task whose successor needs
 /// the image.
@@ -23,7 +67,7 @@ pub(crate) struct NextImages {
 struct Fetch {
     next: NextImage,
     phase: Phase,
-    failures: u32,
+    download: Download,
     error: Option<DetailedNote>,
 }
 
@@ -39,23 +83,25 @@ impl NextImages {
     pub(super) fn set(&mut self, requested: Vec<NextImage>) {
         let mut previous = std::mem::take(&mut self.fetches);
         for next in requested {
-            let new =
-                |next| Fetch { next, phase: Phase::Waiting { until: 0 }, failures: 0, error: None };
+            let new = |next| Fetch {
+                next,
+                phase: Phase::Waiting { until: 0 },
+                download: Download::default(),
+                error: None,
+            };
             let fetch = previous.remove(&next.task).filter(|fetch| fetch.next == next);
             self.fetches.insert(next.task, fetch.unwrap_or_else(|| new(next)));
         }
     }
 
     /// Handles the runtime's progress report about the image that the successor of `task` needs for
-    /// `version`. `again_after` maps the number of earlier failures to the wait before the next
-    /// attempt.
+    /// `version`.
     pub(super) fn handle(
         &mut self,
         task: TaskNumber,
         version: u64,
         event: ImageFetchEvent,
         now: u64,
-        again_after: impl Fn(u32) -> u64,
     ) {
         // The report can be about an image that is not wanted any more.
         let Some(fetch) = self.fetches.get_mut(&task).filter(|fetch| fetch.next.version == version)
@@ -64,17 +110,18 @@ impl NextImages {
         };
         match event {
             ImageFetchEvent::Percent(percent) => {
-                fetch.phase = Phase::Fetching { percent: percent / 10 * 10 }
+                fetch.download.handle_progress(percent);
+                fetch.phase = Phase::Fetching { percent: percent / 10 * 10 };
             }
             ImageFetchEvent::Present => {
                 fetch.phase = Phase::Fetched;
-                fetch.error = None;
+                (fetch.error, fetch.download) = (None, Download::default());
             }
             ImageFetchEvent::Failed(reason) => {
                 fetch.error =
                     Some(DetailedNote::new(TaskNote::NextImageNotFetched { version }, &reason));
-                fetch.phase = Phase::Waiting { until: now + again_after(fetch.failures) };
-                fetch.failures += 1;
+                let until = fetch.download.handle_failure(&reason, fetch.next.deadline_ms, now);
+                fetch.phase = Phase::Waiting { until };
             }
         }
     }
@@ -119,6 +166,7 @@ impl NextImages {
             Phase::Fetching { percent } => report.pull_percent = Some(percent),
             Phase::Fetched => report.prefetched_version = Some(fetch.next.version),
         }
+        report.stalled = fetch.download.stalled.clone();
         if report.error.is_empty()
             && let Some(error) = fetch.error.as_ref()
         {

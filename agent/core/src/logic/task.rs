@@ -6,7 +6,9 @@
 
 use super::{
     health::TaskHealth,
+    next_images::Download,
     run_retries::{RunAttempts, is_before_next_run},
+    supervisor::{Role, Stability},
     task_note::DetailedNote,
 };
 use disco_model::{
@@ -18,7 +20,8 @@ use disco_model::{
         service::{RestartPolicy, ServiceSpec},
         sleep::{ASLEEP, SleepState},
         task::{
-            ProcessExit, TaskCall, TaskNumber, TaskOrder, TaskReport, TaskState, WithheldFiles,
+            HandOver, ProcessExit, TaskCall, TaskHold, TaskNumber, TaskOrder, TaskReport,
+            TaskState, WithheldFiles,
         },
         task_note::TaskNote,
     },
@@ -39,6 +42,11 @@ pub const STEADY_AFTER_MS: u64 = 60_000;
 /// A task that has stayed up for this long is a server or a worker, and not a job.
 const LONG_RUNNING_AFTER_MS: u64 = 10 * 60_000;
 
+/// An update that rolls back automatically fails once a task that was never ready has exited this
+/// often, and `SLOW_FAILURE_MS` have passed.
+pub(super) const SLOW_EXITS: u32 = 2;
+pub(super) const SLOW_FAILURE_MS: u64 = 20_000;
+
 /// The progress of a process's first start on a new volume. `first_start.rs` decides when it ends.
 #[derive(Clone, Copy)]
 pub(super) struct FirstStartClock {
@@ -56,8 +64,8 @@ pub(super) struct SupervisedTask {
     pub recent_restarts: u32,
     /// Limits the retries if the task is a scheduled run.
     pub attempts: RunAttempts,
-    /// Consecutive failed attempts to fetch the image.
-    pub failed_fetches: u32,
+    /// The attempts to fetch the image since it was last on the node.
+    pub download: Download,
     pub pid: u32,
     /// The program has exited, and the task's end is not reported yet. It must not become ready.
     pub is_exiting: bool,
@@ -105,6 +113,10 @@ pub(super) struct SupervisedTask {
     pub is_long_running: bool,
     /// `TaskOrder::device_fingerprint` of the order with which the process was started.
     pub device_fingerprint: Option<u64>,
+    /// The task whose network the process has joined.
+    pub joined: Option<TaskNumber>,
+    pub role: Role,
+    pub stability: Stability,
     /// When this daemon first started the task.
     first_started_at: Option<u64>,
     /// How long the task's last process ran.
@@ -141,15 +153,14 @@ impl SupervisedTask {
     /// Creates the record of a task that has not started yet.
     pub(super) fn new(order: Arc<TaskOrder>, now: u64) -> SupervisedTask {
         let phase = TaskPhase::Waiting { until: now, has_image: false };
-        // The option `after` lists services that must come up first. Wait for them only so long.
-        let has_dependencies = order.spec.after.is_some();
-        let dependency_wait_deadline =
-            has_dependencies.then(|| now + order.spec.update.deadline_ms);
         SupervisedTask {
-            dependency_wait_deadline,
+            dependency_wait_deadline: dependency_wait_deadline(&order, now),
             was_found_on_disk: false,
             is_long_running: false,
             device_fingerprint: None,
+            joined: order.shares_network_with,
+            role: Role::default(),
+            stability: Stability::default(),
             first_started_at: None,
             exited_after_ms: None,
             order,
@@ -157,7 +168,7 @@ impl SupervisedTask {
             restarts: 0,
             recent_restarts: 0,
             attempts: RunAttempts::default(),
-            failed_fetches: 0,
+            download: Download::default(),
             pid: 0,
             is_exiting: false,
             // Set while the task is being stopped only temporarily.
@@ -188,6 +199,11 @@ impl SupervisedTask {
         }
     }
 
+    /// Lets the next start wait for the task's dependencies on this node, as the first one does.
+    pub(super) fn await_dependencies(&mut self, now: u64) {
+        self.dependency_wait_deadline = dependency_wait_deadline(&self.order, now);
+    }
+
     pub(super) fn spec(&self) -> &ServiceSpec {
         &self.order.spec
     }
@@ -203,6 +219,11 @@ impl SupervisedTask {
 
         let used_ms = now.saturating_sub(*self.first_started_at.get_or_insert(now));
         let mut order = Box::new(order.clone());
+        self.joined = self.network_owner();
+        order.shares_network_with = self.joined;
+        if let Some(successor) = self.role.takes_files_from {
+            order.inherits_files_from.insert(0, (successor, HandOver::All));
+        }
         if let Some(watch) = &mut order.response_watch {
             watch.deadline_ms = watch.deadline_ms.saturating_sub(used_ms);
             watch.exited_after_ms = self.exited_after_ms;
@@ -216,6 +237,25 @@ impl SupervisedTask {
         self.device_fingerprint.is_some_and(|it| Some(it) != self.order.device_fingerprint())
             && self.spec().restart.policy != RestartPolicy::Never
             && !self.may_be_importing()
+    }
+
+    /// Returns the task whose network this one must share now.
+    pub(super) fn network_owner(&self) -> Option<TaskNumber> {
+        self.role.network_owner.or(self.order.shares_network_with)
+    }
+
+    /// Returns the hold in the task's order, or that of its device's turn.
+    pub(super) fn hold(&self) -> Option<TaskHold> {
+        self.role.is_held.then_some(TaskHold::Stop).or(self.order.hold)
+    }
+
+    pub(super) fn is_on_device(&self) -> bool {
+        self.order.device_name.is_some()
+    }
+
+    /// Returns why the task does not run, or is not healthy.
+    pub(super) fn problem(&self) -> Option<String> {
+        self.error.as_ref().or(self.health.note(false)).map(DetailedNote::sentence)
     }
 
     pub(super) fn runs(&self) -> bool {
@@ -269,6 +309,9 @@ impl SupervisedTask {
             is_long_running: (self.is_long_running
                 && (self.spec().is_from_compose() || self.spec().restart.is_auto.is_some()))
             .then_some(true),
+            turn: None,
+            down: self.stability.down.clone(),
+            stalled: self.download.stalled.clone(),
         }
     }
 
@@ -322,6 +365,7 @@ impl SupervisedTask {
 
     /// Records the progress of the image download. Does nothing if the task no longer waits for it.
     pub(super) fn handle_image_progress(&mut self, percent: u8) {
+        self.download.handle_progress(percent);
         if let TaskPhase::Fetching { percent: shown_percent } = &mut self.phase {
             // Each change becomes an entry in the replicated log, so round down to steps of 10
             // percent.
@@ -337,7 +381,7 @@ impl SupervisedTask {
             return;
         }
         self.phase = TaskPhase::Waiting { until: now, has_image: true };
-        self.failed_fetches = 0;
+        self.download = Download::default();
         self.attempts.forget_fetch_failures();
         // Clear the fetch error, or it would hide why the task is not healthy.
         self.error.take_if(|error| error.note == TaskNote::ImageNotFetched);
@@ -354,9 +398,9 @@ impl SupervisedTask {
             return;
         }
         self.error = Some(DetailedNote::new(TaskNote::ImageNotFetched, reason));
-        let retry_at = now + exponential_backoff_ms(FETCH_AGAIN_MS, self.failed_fetches);
+        let deadline_ms = self.is_on_device().then(|| self.spec().update_deadline_ms());
+        let retry_at = self.download.handle_failure(reason, deadline_ms, now);
         self.phase = TaskPhase::Waiting { until: retry_at, has_image: false };
-        self.failed_fetches += 1;
         // A cron job gives up if its downloads keep failing for too long, so it tracks the
         // failures. Other tasks retry for ever.
         if self.spec().schedule.is_some() {
@@ -387,7 +431,7 @@ impl SupervisedTask {
         }
     }
 
-    fn lacks_data(&self) -> bool {
+    pub(super) fn lacks_data(&self) -> bool {
         self.error.as_ref().is_some_and(|error| error.note == TaskNote::DataMissing)
     }
 
@@ -414,13 +458,17 @@ impl SupervisedTask {
         self.phase = TaskPhase::Stopping { failed: failure.is_some() };
         let signal = self.spec().stop_signal;
         let timeout_ms = self.order.stop_timeout_ms.unwrap_or(self.spec().stop_timeout_ms);
+        // The ingress holds its requests while a turn replaces a public task.
+        let makes_visitors_wait =
+            self.role.is_held && !self.role.drains && self.spec().public.is_some();
+        let is_drain_short = self.order.has_short_drain || makes_visitors_wait;
         calls.push(TaskCall::Stop {
             number,
             signal,
             timeout_ms,
             failure,
-            drains: self.drain_ends_at.is_some(),
-            short_drain_ms: self.order.has_short_drain.then_some(timeout_ms.min(SHORT_DRAIN_MS)),
+            drains: self.drain_ends_at.is_some() || makes_visitors_wait,
+            short_drain_ms: is_drain_short.then_some(timeout_ms.min(SHORT_DRAIN_MS)),
         });
     }
 
@@ -636,7 +684,7 @@ impl SupervisedTask {
             (TaskPhase::Up { ready, .. }, WaitCondition::Healthy) => !ready,
             _ => false,
         };
-        is_coming && self.restarts <= 1 && self.failed_fetches == 0 && !self.has_slept
+        is_coming && self.restarts <= 1 && self.download.failures == 0 && !self.has_slept
     }
 
     /// Decides what happens next to a task whose process has ended or could not be started: it
@@ -661,8 +709,10 @@ impl SupervisedTask {
         self.has_slept = false;
 
         // A process that has stayed up for long enough resets the backoff.
+        let was_ready = matches!(self.phase, TaskPhase::Up { ready: true, .. });
+        let mut uptime_ms = 0;
         if let TaskPhase::Up { since, .. } = self.phase {
-            let uptime_ms = now.saturating_sub(since);
+            uptime_ms = now.saturating_sub(since);
             self.exited_after_ms = Some(uptime_ms);
             if uptime_ms >= STEADY_AFTER_MS {
                 self.recent_restarts = 0;
@@ -675,6 +725,7 @@ impl SupervisedTask {
         self.ports.clear();
         self.listening = None;
         self.paused = Some(false);
+        self.drain_ends_at = None;
 
         // The restart policy applies only if nobody asked the task to stop. The phase is `Stopping
         // { failed: true }` if the supervisor stopped it for being unhealthy, for example. That is
@@ -684,7 +735,12 @@ impl SupervisedTask {
             self.phase == TaskPhase::Stopping { failed: false } || !self.order.should_run;
         if !was_asked_to_stop {
             self.error = Some(note);
-            return self.apply_restart_policy(failed, now);
+            self.apply_restart_policy(failed, now);
+            // A program that does its work and exits with code 0, again and again, does not crash.
+            if failed || (!was_ready && matches!(self.phase, TaskPhase::Waiting { .. })) {
+                self.stability.handle_crash(uptime_ms);
+            }
+            return;
         }
         self.error = None;
         // A task that was stopped only temporarily waits, or restarts if the hold was lifted
@@ -699,7 +755,7 @@ impl SupervisedTask {
     /// Returns the next phase of a task that was stopped only temporarily. It starts again at once
     /// if the leader has lifted the hold while the process was stopping.
     fn phase_after_hold_stop(&self, now: u64) -> TaskPhase {
-        if self.order.hold.is_some() {
+        if self.hold().is_some() {
             TaskPhase::Held
         } else {
             TaskPhase::Waiting { until: now, has_image: false }
@@ -761,6 +817,16 @@ impl SupervisedTask {
         let note = TaskNote::of_exit(self.exit.unwrap_or(ProcessExit::Unknown));
         self.error.get_or_insert_with(|| DetailedNote::new(note, ""));
     }
+}
+
+/// Returns until when a task waits for the services in its option `after`, if it has any.
+fn dependency_wait_deadline(order: &TaskOrder, now: u64) -> Option<u64> {
+    order.spec.after.is_some().then(|| now + order.spec.update.deadline_ms)
+}
+
+/// Returns how long a task must stay up to count as stable, after it has crashed within `run_ms`.
+pub(super) fn required_uptime_ms(run_ms: u64) -> u64 {
+    STEADY_AFTER_MS.min(2 * run_ms + 2_000)
 }
 
 /// The wait before the next try: it doubles with each try, up to a minute.

@@ -161,6 +161,10 @@ pub const DEVICE_RETRY_MS_MAX: u64 = 10_000;
 pub const DEVICE_LOST_AFTER_MS: u64 = 150_000;
 /// A device also counts as lost if it has not fetched its new orders within this time.
 pub const DEVICE_WAKES_WITHIN_MS: u64 = 20_000;
+/// The first device of an update succeeds once each new task has run for this long without a crash.
+pub const DEVICE_WATCH_MS: u64 = 30_000;
+/// After a turn has worked, a crash loop still fails it for this much of the device's running time.
+pub const DEVICE_WAY_BACK_MS: u64 = 600_000;
 
 // # Keys and secrets
 

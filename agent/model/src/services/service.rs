@@ -287,6 +287,9 @@ impl ServiceSpec {
         let routes = || self.public.iter().flat_map(|public| public.routes.iter().flatten());
 
         // Test the newest feature level first, because the first match decides.
+        if self.update.monitor_ms.is_some() {
+            return 15;
+        }
         if self.update.only.is_some() {
             return 14;
         }
@@ -807,6 +810,7 @@ impl ServiceSpec {
             option("update.before", before.clone().unwrap_or_default()),
             option("update.parallel", [update.parallel.to_string()]),
             option("update.only", update.only.clone()),
+            option("update.monitor", update.monitor_ms.map(units::duration)),
             option("update.rollback", update.written_rollback.map(|is_on| is_on.to_string())),
             option("update.deadline", [units::duration(update.deadline_ms) + deadline_note]),
         ];

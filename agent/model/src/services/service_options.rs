@@ -208,6 +208,9 @@ pub struct UpdateSpec {
     /// A label like `ring=test`. Only the devices that have it get this version (feature level 14).
     #[n(8)]
     pub only: Option<String>,
+    /// For how long the first device watches a new task, if not `DEVICE_WATCH_MS` (feature level 15).
+    #[n(9)]
+    pub monitor_ms: Option<u64>,
 }
 
 impl UpdateSpec {
@@ -240,6 +243,7 @@ impl Default for UpdateSpec {
             written_rollback: None,
             written_default_deadline: None,
             only: None,
+            monitor_ms: None,
         }
     }
 }

@@ -8,6 +8,7 @@ use super::{
     schedule::{Schedule, ScheduledRuns},
     service::ServiceSpec,
     service_options::Migration,
+    task::turn::Excuse,
     task_report::WithheldFiles,
 };
 use crate::{
@@ -179,6 +180,10 @@ pub struct ServiceRecord {
     /// For a service that runs on every device, from its second version on (feature level 14).
     #[n(95)]
     pub former: Option<Box<FormerVersion>>,
+    /// For a service that runs on every device: the version that has last worked on each one. An
+    /// entry outlasts the device's task, and its removal (feature level 15).
+    #[n(130)]
+    pub on_devices: Option<BTreeMap<NodeId, u64>>,
 }
 
 /// The last version that was deployed to all devices of a service. The devices that `update.only`
@@ -206,6 +211,10 @@ pub struct DeviceProgress {
     pub absent: u32,
     /// How many of `behind` lack the label of `update.only`.
     pub excluded: u32,
+    /// Those of `behind` whose download has stalled, or that must upgrade Disco first.
+    pub stalled: Vec<NodeId>,
+    /// The present devices on which the service's task is down.
+    pub down: Vec<NodeId>,
 }
 
 /// How the cluster knows that a service is meant to keep running.
@@ -243,6 +252,19 @@ pub struct LateNode {
     /// For a device: when its turn in the update to the newest version began.
     #[n(2)]
     pub turn_ms: Option<u64>,
+    /// Set if `failure` does not count against the version (feature level 15).
+    #[n(3)]
+    pub excuse: Option<Excuse>,
+    /// Set once a disturbed turn has failed, so that the next one is the last (feature level 15).
+    #[n(4)]
+    pub is_repeated: Option<bool>,
+}
+
+impl LateNode {
+    /// Gives the node another try, and keeps the version to which it returns.
+    pub fn forget_attempts(&mut self) {
+        *self = LateNode { old_version: self.old_version, ..LateNode::default() };
+    }
 }
 
 /// A change to a service's [`LateUpdate`], which the leader decides.

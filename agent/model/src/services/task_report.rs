@@ -1,12 +1,12 @@
 //! What a node reports about one of its tasks.
 
-use super::{health::Baseline, task_note::TaskNote};
+use super::{health::Baseline, task::turn::TurnReport, task_note::TaskNote};
 use crate::{
     base::{exit::ProcessExit, ids::TaskNumber},
     network::table::NetworkAttachment,
     volumes::first_start::{FirstStart, import::ImportsByVolume},
 };
-use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
+use alloc::{boxed::Box, collections::BTreeMap, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// What the task's node last reported about the task.
@@ -73,6 +73,17 @@ pub struct TaskReport {
     /// end of its `grace` (feature level 14).
     #[n(24)]
     pub has_answered: Option<bool>,
+    /// Set for a new task of a device's turn (feature level 15).
+    #[n(25)]
+    pub turn: Option<Box<TurnReport>>,
+    /// On a device: why the task is *down*. It is in a crash loop, cannot start, or has not got ready
+    /// within its deadline (feature level 15).
+    #[n(26)]
+    pub down: Option<String>,
+    /// On a device: why the download of the task's image, or of the next one, has made no progress
+    /// within its deadline (feature level 15).
+    #[n(27)]
+    pub stalled: Option<String>,
 }
 
 /// Changes of a file or folder beside cluster.js that the node has not brought into its volume,
@@ -117,6 +128,11 @@ impl TaskReport {
             || self.unhealthy.is_some()
     }
 
+    /// Whether this report uses any of the fields that only devices fill in.
+    pub fn has_device_fields(&self) -> bool {
+        self.turn.is_some() || self.down.is_some() || self.stalled.is_some()
+    }
+
     /// Whether the task's node has refused to start it, because its data is missing.
     pub fn lacks_data(&self) -> bool {
         self.note == Some(TaskNote::DataMissing)
@@ -157,6 +173,9 @@ impl TaskReport {
             is_long_running: None,
             baseline: None,
             has_answered: None,
+            turn: None,
+            down: None,
+            stalled: None,
         }
     }
 }

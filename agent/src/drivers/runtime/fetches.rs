@@ -122,26 +122,28 @@ impl Fetches {
             };
             return (self.report)(Input::Task { number: next.task, event });
         }
-        self.begin(next.task, Some(next.version), next.image, login, next.files);
+        let images = Wanted { image: next.image, files: next.files, added: next.added };
+        self.begin(next.task, Some(next.version), images, login);
     }
 
     /// Starts to fetch an image in the background. Later reports either that the image is ready for
     /// the runner, or why the fetch failed. If `version` is set, the image is fetched in advance
     /// for that upcoming version of the task's service, not for the task itself.
-    ///
-    /// Local files that the project mounts into the container are distributed as small images too.
-    /// `files` lists those.
     pub(super) fn begin(
         self: &Arc<Fetches>,
         number: TaskNumber,
         version: Option<u64>,
-        image: Image,
+        Wanted { image, files, added }: Wanted,
         login: Option<SecretValue>,
-        files: Vec<Image>,
     ) {
         // Record that the task needs these images, so that cleanup keeps them.
         let role = if version.is_some() { UploadRole::NextVersion } else { UploadRole::Fetched };
         self.uses(number, &image, role, &files);
+        if version.is_some() {
+            self.image_usage()
+                .added
+                .insert(number, added.iter().filter_map(|it| it.digest).collect());
+        }
 
         let fetches = self.clone();
         let fetch = async move {
@@ -162,6 +164,10 @@ impl Fetches {
                     fetches.fetch(image, None, |_| {}).await.map_err(|error| {
                         format!("the upload {}: {}", image.name, String::from(error))
                     })?;
+                }
+                for image in &added {
+                    let fetched = Box::pin(fetches.fetch(image, None, |_| {})).await;
+                    fetched.map_err(|error| format!("{}: {}", image.name, String::from(error)))?;
                 }
                 fetches
                     .fetch(&image, login.as_ref().and_then(RegistryLogin::of), |percent| {
@@ -337,6 +343,7 @@ impl Fetches {
         let mut used = self.image_usage();
         used.by_task.retain(|(task, _)| *task != number);
         used.next.remove(&number);
+        used.added.remove(&number);
         used.earlier.remove(&number);
         used.uploads.forget(number);
         if used.uploads.in_use().next().is_some() {
@@ -469,6 +476,15 @@ impl Fetches {
     }
 }
 
+/// What one fetch brings.
+pub(super) struct Wanted {
+    pub image: Image,
+    /// The project's files that the container mounts, which travel as small images.
+    pub files: Vec<Image>,
+    /// See `NextImage::added`.
+    pub added: Vec<Image>,
+}
+
 /// The latest fetches of each task. The flag is `false` for the task's own image, and `true` for
 /// the image of its service's next version. Dropping a fetch cancels it.
 type Begun = BTreeMap<(TaskNumber, bool), smol::Task<()>>;
@@ -489,6 +505,8 @@ struct Used {
     /// For each task, the image of the version that will replace it. That of an abandoned version is
     /// dropped, so that it leaves its disk space to the next one.
     next: BTreeMap<TaskNumber, Digest>,
+    /// For each task, `NextImage::added` of that version.
+    added: BTreeMap<TaskNumber, Vec<Digest>>,
     /// The images with files from the folder of cluster.js.
     uploads: UploadUsage,
     /// Set while the running cleanup deletes nothing but the unpacked files of these uploads.
@@ -513,7 +531,8 @@ impl Used {
 
     fn needed_now(&self) -> impl Iterator<Item = Digest> {
         let own = self.by_task.iter().map(|(_, digest)| digest);
-        own.chain(self.next.values()).copied().chain(self.uploads.in_use())
+        let next = self.next.values().chain(self.added.values().flatten());
+        own.chain(next).copied().chain(self.uploads.in_use())
     }
 
     /// Returns the images that tasks have needed since the last call.

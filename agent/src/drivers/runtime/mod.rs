@@ -143,7 +143,8 @@ impl TaskRuntime {
     pub fn carry_out(&self, call: TaskCall) {
         let call = match call {
             TaskCall::Fetch { number, image, login, files } => {
-                return self.fetches.begin(number, None, image, login, files);
+                let images = fetches::Wanted { image, files, added: Vec::new() };
+                return self.fetches.begin(number, None, images, login);
             }
             TaskCall::FetchNext { next, login } => return self.fetches.begin_next(next, login),
             call => call,

@@ -2,7 +2,7 @@
 //! they are restarted and updated.
 
 use super::container::{restart, size};
-use super::{Service, devices, is_empty};
+use super::{Service, devices, is_empty, process::duration};
 use crate::yaml::{Node, Value};
 use disco_model::services::service::RestartSpec;
 use serde_json::{Map as Options, Value as Json, json};
@@ -215,6 +215,7 @@ fn update(service: &mut Service, node: &Node) -> Result<(), String> {
                 )
             }
             "order" => _ = update.insert("order".into(), json!(value.string()?)),
+            "monitor" => _ = update.insert("monitor".into(), duration(value.duration_ms()?)),
             "failure_action" if value.string()? == "rollback" => {
                 _ = update.insert("rollback".into(), json!(true))
             }

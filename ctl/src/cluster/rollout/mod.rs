@@ -17,6 +17,7 @@ use crate::{
         client::{CallError, Client},
         status_watch::StatusWatch,
     },
+    render::devices,
     terminal::{
         message::{Exit, Failure, FailureContext as _},
         meter::ProgressBar,
@@ -292,8 +293,23 @@ fn failed_version(
 /// A service that waits for its data counts too: the data may be back since its last attempt.
 pub fn is_worth_a_retry(service: &v1::Service) -> bool {
     use Reason::{Crashing, Exited, NotListening, Starting, UpdateStopped};
-    let Condition::Failed(cause) = service.condition() else { return lacks_data(service) };
+    let Condition::Failed(cause) = service.condition() else {
+        return lacks_data(service) || !devices_to_retry(service).is_empty();
+    };
     matches!(cause.reason, UpdateStopped | Exited | Crashing | Starting | NotListening)
+}
+
+/// Returns the names of the devices on which `service` gets another attempt, so that the healthy
+/// ones keep running. There are none if its update has stopped, which only a new version repeats.
+fn devices_to_retry(service: &v1::Service) -> &[String] {
+    let has_stopped =
+        service.condition().cause().is_some_and(|it| it.reason == Reason::UpdateStopped);
+    match &service.devices {
+        Some(devices) if !has_stopped && !service.stopped && service.roll() != Roll::Going => {
+            &devices.down
+        }
+        _ => &[],
+    }
 }
 
 fn lacks_data(service: &v1::Service) -> bool {
@@ -305,13 +321,23 @@ fn lacks_data(service: &v1::Service) -> bool {
 /// about each one, and does not wait for the result.
 pub async fn retry(
     client: &mut Client,
+    status: &v1::Status,
     names: &[String],
     mut report: impl FnMut(&str),
 ) -> Result<(), Failure> {
     let mut writes = Vec::new();
-    for name in names {
-        report(&format!("trying {} again", shown(name)));
-        writes.push(Op::ServiceRestart(v1::ServiceName { name: name.clone() }));
+    for service in status.services.iter().filter(|service| names.contains(&service.name)) {
+        let (name, down) = (&service.name, devices_to_retry(service));
+        if down.is_empty() {
+            report(&format!("trying {} again", shown(name)));
+            writes.push(Op::ServiceRestart(v1::ServiceName { name: name.clone() }));
+            continue;
+        }
+        report(&format!("trying {} again on {}", shown(name), devices::some_of(down)));
+        for node in status.nodes.iter().filter(|node| down.contains(&node.name)) {
+            let restart = v1::ServiceOnNode { name: name.clone(), node: node.id.clone() };
+            writes.push(Op::ServiceRestartOn(restart));
+        }
     }
     client.write_all(writes).await.map(drop).context("cannot try the services again")
 }
@@ -378,7 +404,7 @@ async fn follow(
 
         show_bar(&bar, status, wait);
         if !progress.retries.is_empty() {
-            retry(client, &progress.retries, &mut *report).await?;
+            retry(client, status, &progress.retries, &mut *report).await?;
 
             // Start a new stream, because the old one may still deliver statuses from before the
             // restart.

@@ -439,6 +439,9 @@ fn ran_nowhere(status: &v1::Status, wait: &Wait) -> Option<Failure> {
         Some(it) if it.excluded > 0 && it.excluded == it.behind => failure
             .because(format!("none of its devices has the label {}", plain(&it.only)))
             .hint("correct `update.only`, or give a device that label with `disco node set`"),
+        Some(it) if !it.stalled.is_empty() => failure
+            .because(format!("its update has stalled on {}", devices::some_of(&it.stalled)))
+            .hint(KEEPS_TRYING),
         Some(it) if it.absent < it.behind - it.excluded => failure
             .because("its devices wait for another service, or the update has failed there")
             .hint(KEEPS_TRYING),
@@ -691,9 +694,15 @@ mod tests {
             (0, 0, 3, "leaves out 3 devices", "none of its devices has the label ring=test"),
         ] {
             let mut status = status_of(&[("web", &Condition::Ready)]);
-            let (only, failed) = ("ring=test".into(), Vec::new());
-            status.services[0].devices =
-                Some(v1::DeviceProgress { updated, behind: 3, absent, excluded, only, failed });
+            let only = "ring=test".into();
+            status.services[0].devices = Some(v1::DeviceProgress {
+                updated,
+                behind: 3,
+                absent,
+                excluded,
+                only,
+                ..Default::default()
+            });
             let seen = Reported::default().look(&status, Instant::now());
             assert!(seen.lines.concat().contains(line), "{:?}", seen.lines);
             let error = seen.failure.map(|it| it.in_one_line()).unwrap_or_default();

@@ -167,7 +167,20 @@ async fn restore(
     let to = to.map(|to| find(&status.nodes, to)).transpose()?;
     let former = replacement::former_nodes(&status, name_or_id);
     let node = match &former[..] {
-        [] => find(&status.nodes, name_or_id)?,
+        [] => match (find(&status.nodes, name_or_id), to) {
+            // A removed device without volumes is not in the status, and may have had the same name.
+            (found, Some(to))
+                if to.is_device() && found.as_ref().ok().is_none_or(|it| it.id == to.id) =>
+            {
+                if let Some(reply) = replacement::inherit(&mut session, name_or_id, to).await? {
+                    let message =
+                        format!("{} has the versions and the labels of {name_or_id}", to.name);
+                    return session.changed(&reply, message);
+                }
+                found?
+            }
+            (found, _) => found?,
+        },
         [only] => only,
         several => find(several, name_or_id)?,
     };

@@ -6,7 +6,7 @@
 //! way.
 
 use super::{
-    backup,
+    backup, replacement,
     ties::fresh_status,
     users::{Cause, until_running},
 };
@@ -92,6 +92,10 @@ pub(in crate::commands) async fn restore(
         return Err(Failure::negative("nothing was changed"));
     }
 
+    // The versions come first, so that no older image starts on the restored data.
+    if let Some(to) = to.filter(|to| to.is_device() && node.is_device()) {
+        replacement::inherit(&mut session, &node.id, to).await?;
+    }
     let (reply, moved_services) =
         restore_each(&mut session, status, node, restores, &mut obstacles, &error_summary).await?;
     if !obstacles.is_empty() {

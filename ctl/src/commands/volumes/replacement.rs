@@ -4,11 +4,19 @@
 //! of its id appended to its name, or is removed and known only through its volumes.
 
 use crate::{
+    commands::session::ClusterSession,
     render::volumes,
-    terminal::{out::now_ms, text::age},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        out::now_ms,
+        text::age,
+    },
 };
 use disco_model::{base::shell, cluster::node::Role};
-use proto::{states::NodeState, v1};
+use proto::{
+    states::NodeState,
+    v1::{self, write_reply, write_request::Op},
+};
 
 /// Returns the lost nodes and the removed devices that still have volumes, and that the user may
 /// mean by `name_or_id`. A former name counts. Each result has the name that the user has typed, if
@@ -31,6 +39,22 @@ pub(in crate::commands) fn former_nodes(status: &v1::Status, name_or_id: &str) -
         nodes.iter_mut().for_each(|node| node.name = name_or_id.into());
     }
     nodes
+}
+
+/// Gives the device `to` the versions of the lost or removed device `name_or_id`, and the labels that
+/// it lacks. Returns `None` if the cluster knows no such device.
+pub(in crate::commands) async fn inherit(
+    session: &mut ClusterSession,
+    name_or_id: &str,
+    to: &v1::Node,
+) -> Result<Option<v1::WriteReply>, Failure> {
+    let op = Op::DeviceInherit(v1::DeviceInherit { from: name_or_id.into(), to: to.id.clone() });
+    let what =
+        format!("cannot pass the versions and the labels of `{name_or_id}` on to {}", to.name);
+    let reply = session.client.write(op).await.context(&what)?;
+    let is_unknown =
+        matches!(reply.result, Some(write_reply::Result::Existed(v1::Existed { existed: false })));
+    Ok((!is_unknown).then_some(reply))
 }
 
 /// Returns the removed device that had `volume`, as a lost node.

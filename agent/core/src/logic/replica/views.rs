@@ -492,7 +492,11 @@ fn services<'a>(state: &'a State) -> Vec<ServiceView> {
         first_check_delay_ms: state.first_check_delay_ms(record),
         keeps_image: state.policy_keeps_image(record),
         rolled_back_image: state.rolled_back_image(record),
-        tasks: state.tasks_of(&record.name).cloned().collect(),
+        tasks: state
+            .tasks_of(&record.name)
+            .filter(|it| !state.is_way_back(it) || state.is_alive(it))
+            .cloned()
+            .collect(),
         unplaced: Vec::new(),
     };
     state.services.values().map(view).collect()

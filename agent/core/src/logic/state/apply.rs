@@ -269,6 +269,8 @@ impl State {
             Command::MinNodes { below, live } => self.min_nodes(below, live),
             Command::Fleet(change) => self.change_fleet(change),
             Command::DeviceReturn { node, volumes } => self.device_return(node, volumes),
+            Command::DeviceTurn { node, change } => self.change_turn(node, change),
+            Command::DeviceInherit { from, to } => self.inherit_device(&from, to),
             Command::DevicePort { node, is_used } => self.record_device_port(node, is_used),
             Command::CaIntroduce(ca) => self.begin_ca_rotation(ca),
             Command::CaAdvance { from, force } => self.advance_ca_rotation(from, force),

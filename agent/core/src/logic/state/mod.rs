@@ -34,8 +34,11 @@ pub use cluster::{
     restoring::RestoreOrigin,
     time::ClockSetBack,
 };
-pub(crate) use devices::fleet::{Device, Fleet, Stage};
-pub use devices::problems::ProblemOwner;
+pub(crate) use devices::{
+    differences::Difference,
+    fleet::{Device, Fleet, Stage, Tally},
+};
+pub use devices::{problems::ProblemOwner, records::RemovedDevice};
 pub use disco_model::base::units::rough_duration;
 pub(super) use events::bounded;
 pub(super) use machines::instances::HOUR_MS;
@@ -254,6 +257,9 @@ pub struct State {
     /// The fleet key, with which devices check a new CA or cluster (feature level 14).
     #[n(140)]
     pub fleet: Option<Box<disco_model::cluster::fleet::FleetRecord>>,
+    /// The removed devices, newest last (feature level 15).
+    #[n(141)]
+    pub removed_devices: Option<Vec<RemovedDevice>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -14,14 +14,14 @@ use std::collections::BTreeSet;
 /// Returns whether the task of `order` should delay its start for a dependency. If it started too
 /// early, it might crash repeatedly and use up its restarts. `tasks` are all tasks on this node.
 pub(super) fn must_wait(tasks: &SupervisedTasks, order: &TaskOrder) -> bool {
+    let Some(task) = tasks.get(&order.number) else { return false };
     // A task cannot share the network of a task that does not run.
-    if order.shares_network_with.is_some_and(|network_owner| !is_up(tasks, network_owner)) {
+    if task.network_owner().is_some_and(|network_owner| !is_up(tasks, network_owner)) {
         return true;
     }
 
     // The supervisor clears the deadline when it has passed. So `None` means that the task has
     // waited long enough, or has no dependencies.
-    let Some(task) = tasks.get(&order.number) else { return false };
     if task.dependency_wait_deadline.is_none() {
         return false;
     }
@@ -42,7 +42,8 @@ fn is_expected_soon(
     condition: WaitCondition,
     waiter_predates_daemon: bool,
 ) -> bool {
-    let dependency_tasks = || tasks.values().filter(|task| task.order.service == dependency);
+    let dependency_tasks =
+        || tasks.values().filter(|task| task.order.service == dependency && !task.role.is_inactive);
     let tasks_to_run = || dependency_tasks().filter(|task| task.order.should_run);
     if tasks_to_run().next().is_some() {
         return tasks_to_run().all(|task| task.is_on_its_way_to(condition));

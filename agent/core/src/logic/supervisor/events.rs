@@ -4,7 +4,7 @@
 
 use super::{HELD, TaskSupervisor};
 use crate::logic::{
-    task::{FETCH_AGAIN_MS, SupervisedTask, TaskPhase, exponential_backoff_ms},
+    task::{FETCH_AGAIN_MS, SupervisedTask, TaskPhase},
     task_note::DetailedNote,
 };
 use disco_model::{
@@ -28,6 +28,7 @@ impl TaskSupervisor {
             let number = saved_order.number;
             let current_order = self.orders.get(&number);
             let device_fingerprint = saved_order.device_fingerprint();
+            let joined = saved_order.shares_network_with;
 
             // A current order to run the task replaces the saved order. Only a current order can
             // stop the task, because the saved order may be outdated.
@@ -37,7 +38,7 @@ impl TaskSupervisor {
             };
             let mut entry = SupervisedTask::new(order, now);
             entry.was_found_on_disk = true;
-            entry.device_fingerprint = device_fingerprint;
+            (entry.device_fingerprint, entry.joined) = (device_fingerprint, joined);
             self.tasks.entry(number).or_insert(Box::new(entry));
         }
 
@@ -89,7 +90,8 @@ impl TaskSupervisor {
             }
             TaskEvent::NotStarted { mut reason } => {
                 if let Some(order) = self.orders.get(&number)
-                    && let Ok(secrets) = secret::of_task(&order.service, &order.spec, &self.secrets)
+                    && let Ok(secrets) =
+                        secret::of_task(&order.service, &order.spec, self.secrets.of(number))
                 {
                     reason = secret::with_declared_program(reason, &order.spec, &secrets);
                 }
@@ -116,8 +118,7 @@ impl TaskSupervisor {
             TaskEvent::NotFetched { reason } => task.handle_image_not_fetched(&reason, now),
             // This is about the image of the service's next version, which is fetched in advance.
             TaskEvent::Next { version, image } => {
-                let retry_delay = |failures| exponential_backoff_ms(FETCH_AGAIN_MS, failures);
-                self.next_images.handle(number, version, image, now, retry_delay);
+                self.next_images.handle(number, version, image, now)
             }
             TaskEvent::Listening(ports) => {
                 if task.runs() {

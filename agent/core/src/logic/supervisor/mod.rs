@@ -7,8 +7,12 @@
 
 mod dependencies;
 mod events;
+mod stability;
+mod turns;
 
-use self::dependencies::must_wait;
+pub(super) use self::{stability::Stability, turns::Role};
+
+use self::{dependencies::must_wait, turns::Turns};
 use super::{
     lease::HeldLease,
     next_images::NextImages,
@@ -50,10 +54,26 @@ const SUCCESSOR_MS: u64 = 3_000;
 /// The tasks are boxed, because half of the slots in the map's nodes are empty.
 type SupervisedTasks = BTreeMap<TaskNumber, Box<SupervisedTask>>;
 
+/// See `NodeOrders::secrets` and `NodeOrders::task_secrets`.
+#[derive(Default)]
+struct Secrets {
+    shared: NodeSecrets,
+    by_task: BTreeMap<TaskNumber, NodeSecrets>,
+}
+
+impl Secrets {
+    fn of(&self, task: TaskNumber) -> &NodeSecrets {
+        self.by_task.get(&task).unwrap_or(&self.shared)
+    }
+}
+
 #[derive(Default)]
 pub struct TaskSupervisor {
     orders: BTreeMap<TaskNumber, Arc<TaskOrder>>,
-    secrets: NodeSecrets,
+    secrets: Secrets,
+    turns: Turns,
+    /// The time of the last `poll`.
+    polled_at: u64,
     tasks: SupervisedTasks,
     next_images: NextImages,
     lease: HeldLease,
@@ -82,6 +102,7 @@ impl TaskSupervisor {
             _ => (order.number, Arc::new(order)),
         };
         self.orders = orders.into_iter().map(shared).collect();
+        self.adopt_turns();
         // `lease_due` is `None` if no task needs a lease.
         let needed_lease_before = self.lease_due().is_some();
         for (number, order) in &self.orders {
@@ -117,13 +138,18 @@ impl TaskSupervisor {
     /// Sets the secrets that the orders need. Running tasks keep the values with which they were
     /// started.
     pub fn set_secrets(&mut self, secrets: NodeSecrets) {
-        self.secrets = secrets;
+        self.secrets.shared = secrets;
+    }
+
+    /// Sets the secrets of the tasks that must not get those of `set_secrets`.
+    pub(crate) fn set_task_secrets(&mut self, secrets: BTreeMap<TaskNumber, NodeSecrets>) {
+        self.secrets.by_task = secrets;
     }
 
     /// The secrets with which the task would start now; empty if it has no order or cannot start.
     pub(crate) fn secrets_of(&self, number: TaskNumber) -> TaskSecrets {
         let secrets_for = |order: &Arc<TaskOrder>| {
-            secret::of_task(&order.service, &order.spec, &self.secrets).ok()
+            secret::of_task(&order.service, &order.spec, self.secrets.of(number)).ok()
         };
         self.orders.get(&number).and_then(secrets_for).unwrap_or_default()
     }
@@ -239,10 +265,12 @@ impl TaskSupervisor {
             return calls;
         }
 
+        self.polled_at = now;
         self.forget_unlisted_tasks(now, &mut calls);
         self.stop_unwanted(now, &mut calls);
         self.stop_tasks_with_expired_lease(now, &mut calls);
         if self.are_orders_trusted {
+            self.assign_roles();
             // A hold stops or pauses a task for now, for example after `disco stop`.
             self.apply_holds(now, &mut calls);
         }
@@ -260,6 +288,9 @@ impl TaskSupervisor {
         // to start them without it, so this call goes before all others.
         if let Some(call) = self.lease_call() {
             calls.insert(0, call);
+        }
+        for task in self.tasks.values_mut().filter(|task| task.is_on_device()) {
+            task.watch_stability(now);
         }
         self.prefetch_images(now, &mut calls);
         calls
@@ -296,7 +327,7 @@ impl TaskSupervisor {
         // The registry's credentials are among the secrets of the task's project.
         let login = |next: &NextImage| {
             let project = ProjectName::from_full_name(&self.orders.get(&next.task)?.service);
-            secret::login(&self.secrets, &project, next.image.registry())
+            secret::login(&self.secrets.shared, &project, next.image.registry())
                 .map(|(_, login)| login.clone())
         };
         calls.extend(self.next_images.poll(
@@ -437,16 +468,25 @@ impl TaskSupervisor {
     }
 
     /// Stops or pauses the tasks whose orders put them on hold, as when too few nodes are alive,
-    /// and resumes them once the hold is lifted. A task with outdated variables is stopped in the
-    /// same way, and so starts again at once.
+    /// and resumes them once the hold is lifted. A task with outdated variables or in an outdated
+    /// network is stopped in the same way, and so starts again at once.
     fn apply_holds(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
-        for (number, order) in self.orders.iter().filter(|(_, order)| order.should_run) {
+        for (number, _) in self.orders.iter().filter(|(_, order)| order.should_run) {
             let Some(entry) = self.tasks.get_mut(number) else { continue };
-            match (entry.phase, order.hold) {
+            let has_left_network = entry.joined != entry.network_owner();
+            if !entry.role.drains {
+                entry.drain_ends_at = None;
+            }
+            match (entry.phase, entry.hold()) {
+                (TaskPhase::Up { .. }, _)
+                    if entry.role.drains
+                        && now < *entry.drain_ends_at.get_or_insert(now + DRAIN_MS) => {}
                 // Stop the task. The flag `held` makes it enter the phase `Held` when it exits,
                 // instead of ending for good. `HELD` is the reason as a text.
                 (TaskPhase::Up { .. }, hold)
-                    if hold == Some(TaskHold::Stop) || entry.has_outdated_variables() =>
+                    if hold == Some(TaskHold::Stop)
+                        || entry.has_outdated_variables()
+                        || has_left_network =>
                 {
                     entry.stop(*number, Some(HELD.into()), calls);
                     (entry.held, entry.phase) = (true, TaskPhase::Stopping { failed: false });
@@ -468,6 +508,9 @@ impl TaskSupervisor {
                 }
                 (TaskPhase::Held, None) => {
                     entry.attempts.forget_fetch_failures();
+                    if entry.is_on_device() {
+                        entry.await_dependencies(now);
+                    }
                     entry.phase = TaskPhase::Waiting { until: now, has_image: false }
                 }
                 _ => {}
@@ -551,6 +594,9 @@ impl TaskSupervisor {
                 .entry(*number)
                 .or_insert_with(|| Box::new(SupervisedTask::new(order.clone(), now)));
         }
+        if self.has_turns() {
+            self.assign_roles();
+        }
 
         // The wait for dependencies ends at its deadline, and does not apply to a task that wakes
         // up after it was stopped for being idle.
@@ -575,7 +621,7 @@ impl TaskSupervisor {
                 continue;
             }
             // A hold keeps the task stopped for now, for example after `disco stop`.
-            if order.hold.is_some() {
+            if task.hold().is_some() {
                 task.phase = TaskPhase::Held;
                 continue;
             }
@@ -586,15 +632,17 @@ impl TaskSupervisor {
             // The image can be fetched while the task still waits for anything else.
             if !has_image && let Some(container) = &order.spec.container {
                 task.phase = TaskPhase::Fetching { percent: 0 };
-                calls.push(fetch_call(*number, &order.service, container, &self.secrets));
+                calls.push(fetch_call(*number, &order.service, container, &self.secrets.shared));
                 continue;
             }
             // A plain process has no image, and never needs a lease.
             let lacks_lease = has_image && !self.lease.lets_start(&order.spec, now);
-            let is_blocked =
-                waits_for_dependency || lacks_lease || self.unsaved_orders.contains(number);
+            let is_blocked = waits_for_dependency
+                || task.role.must_wait
+                || lacks_lease
+                || self.unsaved_orders.contains(number);
             if !is_blocked {
-                start_with_secrets(task, order, &self.secrets, now, calls);
+                start_with_secrets(task, order, self.secrets.of(*number), now, calls);
             }
         }
     }
@@ -616,6 +664,7 @@ impl TaskSupervisor {
             if may_fetch_next_image(&self.tasks, report.number) {
                 self.next_images.add_progress_to_report(&mut report);
             }
+            self.add_turn_to_report(task, &mut report);
             // Once a task is reported as ended, the leader may start a successor elsewhere. If an
             // older order were still on disk, a restart of this node could revive the task. So hold
             // the report back until the newest order is saved.
@@ -648,6 +697,8 @@ impl TaskSupervisor {
             .chain(lease_ends)
             .chain(volume_initialization_ends)
             .chain(next_image_fetch)
+            .chain(tasks().filter_map(SupervisedTask::stability_changes_at))
+            .chain(self.turns_change_at(self.polled_at))
             .min()
     }
 
@@ -682,7 +733,7 @@ impl TaskSupervisor {
             return Some(retry_at);
         }
         // A task starts only after its order has been written to disk.
-        if self.unsaved_orders.contains(&task.order.number) {
+        if self.unsaved_orders.contains(&task.order.number) || task.role.must_wait {
             return None;
         }
         let waits_for_dependency = must_wait(&self.tasks, &task.order);
@@ -744,15 +795,17 @@ fn start_with_secrets(
 }
 
 /// Whether the node may download the image for the replacement of `task`. The task is up, asleep or
-/// waiting for its next attempt. Its own download and start go first.
+/// waiting for its next attempt. Its own download and start go first, except on a device, whose turn
+/// waits for the image whatever the task does.
 fn may_fetch_next_image(entries: &SupervisedTasks, task: TaskNumber) -> bool {
     entries.get(&task).is_some_and(|entry| {
-        matches!(
-            entry.phase,
-            TaskPhase::Waiting { .. }
-                | TaskPhase::Up { .. }
-                | TaskPhase::FallingAsleep
-                | TaskPhase::Asleep { .. }
-        )
+        entry.is_on_device()
+            || matches!(
+                entry.phase,
+                TaskPhase::Waiting { .. }
+                    | TaskPhase::Up { .. }
+                    | TaskPhase::FallingAsleep
+                    | TaskPhase::Asleep { .. }
+            )
     })
 }

@@ -186,6 +186,7 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         last_node: None,
         former_nodes: None,
         ports_in_use: None,
+        on_devices: None,
     };
     play.state.services.insert("web".into(), service);
     (play.state.settings.dns, play.state.dns_names) =

@@ -951,6 +951,9 @@ fn task_seen(state: TaskState, exit: ProcessExit, fetched: Option<u8>) -> Comman
         is_long_running: None,
         baseline: None,
         has_answered: None,
+        turn: None,
+        down: None,
+        stalled: None,
     };
     Command::TaskSeen { node: NodeId(2), tasks: vec![task] }
 }

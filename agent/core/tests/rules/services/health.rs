@@ -48,6 +48,10 @@ fn the_three_definitions_of_healthy_differ_for_lost_nodes_and_paused_tasks() {
             stop_timeout_ms: None,
             started_ms: None,
             secrets_fingerprint: None,
+            turn: None,
+            has_passed_turn: None,
+            down_since_ms: None,
+            restart_cause: None,
         };
         assert_eq!(
             [task.is_up(), task.is_up_on(node), task.is_healthy(node)],

@@ -89,6 +89,7 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         last_node: None,
         former_nodes: None,
         ports_in_use: None,
+        on_devices: None,
     };
     play.state.services.insert("web".into(), web);
     assert!(

@@ -577,6 +577,8 @@ fn the_next_image_is_fetched_while_the_present_task_runs() {
         image: Image { name: "valkey".into(), digest: None },
         needs_newer_runner: false,
         files: Vec::new(),
+        added: Vec::new(),
+        deadline_ms: None,
     };
     let news = |version, image| TaskEvent::Next { version, image };
     let seen = |supervisor: &TaskSupervisor| {

@@ -346,6 +346,8 @@ fn an_update_stops_a_task_with_a_volume_only_when_its_node_has_the_new_image() {
         image: new_image,
         needs_newer_runner: false,
         files: vec![],
+        added: Vec::new(),
+        deadline_ms: None,
     };
     assert_eq!(
         (cluster.state.next_images_of(NodeId(1)), cluster.state.next_images_of(NodeId(2))),

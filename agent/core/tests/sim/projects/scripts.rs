@@ -170,6 +170,7 @@ fn declaration(text: &str) -> Declaration {
             parallel: number(parallel) as u32,
             rollback: rollback == "1",
             deadline_ms: number(deadline_s) * 1000,
+            monitor_ms: None,
         };
         let memory = Some(number(memory_mib) << 20).filter(|bytes| *bytes > 0);
         let cpus_milli = (name == "db").then_some(400);

@@ -304,7 +304,8 @@ async fn start(
                 && !exited.contains(&service.name)
         });
         let failed: Vec<String> = failed.map(|service| service.name.clone()).collect();
-        rollout::retry(&mut session.client, &failed, |message| progress.line(message)).await?;
+        rollout::retry(&mut session.client, &status, &failed, |message| progress.line(message))
+            .await?;
     }
 
     let is_unchanged = sent.plan().lines.is_empty() && !starts_services;

@@ -6,16 +6,21 @@
 //! that waits for one needs no timeout.
 
 use super::{
-    first_starts, migrations, reruns, rollout::UnplacedReplicas,
-    unconfirmed_tasks::condition_if_unconfirmed, waits::Waits,
+    first_starts, migrations, reruns,
+    rollout::{UnplacedReplicas, turns},
+    unconfirmed_tasks::condition_if_unconfirmed,
+    waits::Waits,
 };
-use crate::logic::plan::PlanInput;
-use disco_model::services::{
-    condition::{Cause, Condition, Reason, WaitOwner},
-    migration::service_of_migration_job,
-    service_record::ServiceRecord,
+use crate::logic::{plan::PlanInput, state::Assessor};
+use disco_model::{
+    projects::project::ProjectName,
+    services::{
+        condition::{Cause, Condition, Reason, WaitOwner},
+        migration::service_of_migration_job,
+        service_record::ServiceRecord,
+    },
 };
-use std::collections::BTreeMap;
+use std::{cell::OnceCell, collections::BTreeMap};
 
 /// Extra time after an update's deadline before the service counts as late. It lets the update stop
 /// first.
@@ -42,7 +47,42 @@ pub fn conditions<'a>(
     for service in input.state.services.values() {
         by_service.insert(service.name.clone(), assessor.condition(service, &refine));
     }
+    block_held_updates(input, assessor, &mut by_service);
     by_service
+}
+
+/// Blocks each service whose devices get its update only together with that of a service which is
+/// blocked or has failed.
+fn block_held_updates<'a>(
+    input: &PlanInput<'a>,
+    assessor: &Assessor<'a>,
+    conditions: &mut BTreeMap<String, Condition>,
+) {
+    let state = input.state;
+    let fleets = OnceCell::new();
+    for service in
+        state.services.values().filter(|it| it.is_updating() && it.device_versions.is_some())
+    {
+        let project = ProjectName::from_full_name(&service.name);
+        let may_be_held = matches!(conditions[&service.name], Condition::Progressing(_))
+            && state
+                .services_of(&project)
+                .any(|it| conditions[&it.name].blocking_cause().is_some());
+        if may_be_held
+            && let Some(holder) = turns::holder_of(
+                state,
+                fleets.get_or_init(|| turns::fleets(assessor, input)),
+                service,
+            )
+            && let Some(cause) = conditions[&holder.name].blocking_cause()
+        {
+            let holder = project.short_name(&holder.name);
+            let message =
+                joined(&format!("its devices get it together with {holder}"), ": ", &cause.message);
+            let blocked = Condition::Blocked(Cause { message, ..cause.clone() });
+            conditions.insert(service.name.clone(), blocked);
+        }
+    }
 }
 
 /// Corrects the `initial` condition of a service with the leader's observations. `deadline_ms` is
@@ -129,7 +169,8 @@ fn apply_timeouts(
     let is_ended_by_hand =
         service_of_migration_job(&service.name).is_some() && service.manual_replicas == Some(0);
     // In an update of devices, each device has a deadline of its own.
-    let has_turns = service.is_updating() && state.is_fleet(service);
+    let has_turns = (service.is_updating() && state.is_fleet(service))
+        || state.tasks_of(&service.name).any(|task| task.open_part().is_some());
     let is_late =
         clock.spent_ms > deadline_ms + AFTER_DEADLINE_MS && !is_ended_by_hand && !has_turns;
     // A failover or a provider's work on a disk is not the version's time, but commands must not wait

@@ -3,20 +3,18 @@
 
 use crate::logic::{
     state::{State, TRIES},
-    task::STEADY_AFTER_MS,
+    task::{STEADY_AFTER_MS, required_uptime_ms},
 };
 use disco_model::{
     base::codec::fingerprint_of,
     services::{
         condition::{Cause, Condition, Reason},
+        service::Replicas,
         service_record::{Rollout, ServiceRecord},
         task::{ProcessExit, TaskNumber, TaskRecord, TaskState},
     },
 };
 use std::collections::BTreeMap;
-
-/// To count as stable, a crashed task must stay up for twice its last run plus this time.
-const UPTIME_MARGIN_MS: u64 = 2_000;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::logic::plan) struct CrashLoops {
@@ -58,8 +56,7 @@ impl RunHistory {
         let crashed_early_before = self.has_yet_to_prove_stable();
 
         // After a crash, the task must stay up well beyond its last run to count as stable.
-        self.required_uptime_ms =
-            if crashed_early { STEADY_AFTER_MS.min(2 * run_ms + UPTIME_MARGIN_MS) } else { 0 };
+        self.required_uptime_ms = if crashed_early { required_uptime_ms(run_ms) } else { 0 };
         crashed_early && crashed_early_before
     }
 
@@ -98,9 +95,9 @@ impl CrashLoops {
     ///
     /// A service becomes a suspect when one of its tasks fails after two short runs in a row.
     pub(in crate::logic::plan) fn watch(&mut self, state: &State, now: u64) {
-        // Only tasks that are meant to be running (`should_run`) are tracked.
-        self.tasks.retain(|number, _| state.tasks.get(number).is_some_and(|task| task.should_run));
-        for task in state.tasks.values().filter(|task| task.should_run) {
+        self.tasks
+            .retain(|number, _| state.tasks.get(number).is_some_and(|it| is_watched(state, it)));
+        for task in state.tasks.values().filter(|task| is_watched(state, task)) {
             let history = self.tasks.entry(task.number).or_default();
             let has_exited = history.count_new_exits(task);
             let crashed_twice = has_exited && history.end_run(task, now);
@@ -124,6 +121,7 @@ impl CrashLoops {
                 let history = self.tasks.get(&task.number);
                 task.last_report.state.ended()
                     || state.is_absent_device(task.node)
+                    || !is_watched(state, task)
                     || history.is_some_and(|it| it.has_been_running_for(*required_uptime_ms, now))
             };
             let has_recovered = service.rollout == Rollout::Done
@@ -171,4 +169,13 @@ impl CrashLoops {
             condition
         }
     }
+}
+
+/// Whether the leader counts the exits of `task`. The devices of a fleet count their own, and a crash
+/// loop there is no failure of the service.
+fn is_watched(state: &State, task: &TaskRecord) -> bool {
+    let is_global = || state.spec_of(task).is_some_and(|it| it.replicas == Replicas::EveryNode);
+    let counts_itself =
+        || state.nodes.get(&task.node).is_some_and(|it| !state.is_too_old_for_turns(it));
+    task.should_run && !(state.needs_turns(task.node) && is_global() && counts_itself())
 }

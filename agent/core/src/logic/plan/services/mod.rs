@@ -2,6 +2,7 @@
 
 pub(super) mod conditions;
 pub(super) mod crash_loops;
+mod device_problems;
 pub(super) mod failed_starts;
 mod first_starts;
 pub(in crate::logic) mod fixed_ports;

@@ -2,6 +2,7 @@
 
 use super::{
     conditions::conditions,
+    device_problems::{self, has_own_problem},
     rollout::UnplacedReplicas,
     schedules,
     task_status::{has_finished_for_good, reason_pinned_to_node},
@@ -35,6 +36,7 @@ pub(in crate::logic::plan) fn problems(
     problems.extend(state.diverging_folder_problems());
     problems.extend(state.incomplete_folders());
     problems.extend(state.unfinished_imports());
+    problems.extend(device_problems::problems(state));
 
     let conditions = conditions(input, unplaced);
     for service in state.services.values() {
@@ -125,18 +127,22 @@ fn first_unplaced_reason<'a>(unplaced: &'a UnplacedReplicas, service: &str) -> O
 }
 
 /// Counts the tasks of `service` that work on a reachable node, or have finished successfully and
-/// so need no node.
+/// so need no node. A device's task that has a problem of its own counts too.
 fn count_tasks_up(state: &State, service: &ServiceRecord) -> usize {
     let is_up = |task: &TaskRecord| {
         let node_state = state.nodes.get(&task.node).map(|node| node.state);
-        task.last_report.state == TaskState::Exited || task.is_up_on(node_state)
+        task.last_report.state == TaskState::Exited
+            || task.is_up_on(node_state)
+            || has_own_problem(state, task)
     };
     // An absent node's finished task does not make up for a missing one on another node.
     let is_per_node = service.spec().replicas == Replicas::EveryNode;
     let is_counted = |task: &TaskRecord| {
         state.is_present(task.node) || (!is_per_node && !state.is_device(task.node))
     };
-    let wanted = state.tasks_of(&service.name).filter(|task| task.should_run);
+    // In a turn, the former task stands for the replica.
+    let is_second = |task: &TaskRecord| task.open_part().is_some_and(|it| it.replaces.is_some());
+    let wanted = state.tasks_of(&service.name).filter(|task| task.should_run && !is_second(task));
     wanted.filter(|task| is_up(task) && is_counted(task)).count()
 }
 
@@ -306,7 +312,17 @@ fn split_file(state: &State, service: &str) -> Option<Problem> {
 fn unreported_task_error(state: &State, service: &ServiceRecord, up: usize) -> Option<Problem> {
     let name = &service.name;
     let has_enough_tasks = up >= state.expected_replicas(service) as usize;
-    let is_judged = |task: &&TaskRecord| task.should_run && !state.is_absent_device(task.node);
+    // A device's download is a problem only once it has stalled.
+    let is_downloading = |task: &TaskRecord| {
+        state.needs_turns(task.node)
+            && matches!(
+                task.last_report.note,
+                Some(TaskNote::ImageNotFetched | TaskNote::NextImageNotFetched { .. })
+            )
+    };
+    let is_judged = |task: &&TaskRecord| {
+        task.should_run && !state.is_absent_device(task.node) && !is_downloading(task)
+    };
     let task = state.judged_tasks(service).filter(is_judged).find(|task| {
         // A running task can have an error that does not stop it. For example, some of its log
         // output was lost, or its node cannot download the image for the next update. This is never

@@ -3,6 +3,7 @@
 use crate::logic::{
     plan::PlanInput,
     state::{State, is_out_of_tries},
+    task::{SLOW_EXITS, SLOW_FAILURE_MS},
 };
 use disco_model::{
     services::{
@@ -140,9 +141,9 @@ pub(in crate::logic::plan) fn has_failed(task: &TaskRecord) -> bool {
 /// Returns whether a task that has never been up is down after at least two restarts, and `took_ms`
 /// is at least 20 s. An update can then fail early, instead of waiting for more slow attempts.
 pub(super) fn fails_slowly(task: &TaskRecord, took_ms: u64) -> bool {
-    task.last_report.restarts >= 2
+    task.last_report.restarts >= SLOW_EXITS
         && task.last_report.pid == 0
         && !task.started
         && !task.is_up()
-        && took_ms >= 20_000
+        && took_ms >= SLOW_FAILURE_MS
 }

@@ -387,6 +387,9 @@ impl Replica {
             let has_orders = leader.is_some() && !managers.is_empty();
             let pause_ms = self.contact.device_timing.pause_after(has_orders, self.config.boot);
             self.contact.next_report = self.now.mono + pause_ms;
+            if !has_orders {
+                self.tasks.handle_lost_contact();
+            }
         }
 
         if leader.is_some() {

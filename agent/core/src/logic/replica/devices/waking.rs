@@ -115,6 +115,7 @@ pub(in crate::logic::replica) fn devices_concerned(
         | Command::NodeState { node, .. }
         | Command::NodeBoot { node, .. }
         | Command::DevicePort { node, .. }
+        | Command::DeviceTurn { node, .. }
         | Command::DeviceProgram { node, .. } => vec![*node],
         Command::TaskStop(task) | Command::TaskForget(task) => vec![state.tasks.get(task)?.node],
         Command::ServiceLateUpdate { step: LateStep::Turn(nodes), .. } => nodes.clone(),

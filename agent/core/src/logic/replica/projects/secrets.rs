@@ -5,9 +5,12 @@ use super::{
     deploy_certificates::add_deploy_task_configs,
     secret_encryption::{decrypt_secret_by_name, open_secret, secret_mask},
 };
-use crate::logic::replica::{
-    Replica,
-    network::{certificates::add_certificates, hidden_nodes::add_hidden_nodes},
+use crate::logic::{
+    replica::{
+        Replica,
+        network::{certificates::add_certificates, hidden_nodes::add_hidden_nodes},
+    },
+    state::SecretRecord,
 };
 use disco_model::{
     base::cow_arc::CowArc,
@@ -15,14 +18,15 @@ use disco_model::{
     projects::{
         project::ProjectName,
         secret,
-        secret::{SecretName, SecretValue},
+        secret::{NodeSecrets, SecretName, SecretValue},
     },
     query::Answer,
     services::{
         container::Image,
-        task::{NodeOrders, TaskNumber},
+        task::{NodeOrders, TaskNumber, TaskOrder},
     },
 };
+use std::collections::BTreeMap;
 
 impl Replica {
     /// Builds a node's orders without its link and ingress tables, which are expensive to compute:
@@ -31,17 +35,15 @@ impl Replica {
         let mut tasks = self.state.orders_of(node);
         let next_images = self.state.next_images_of(node);
         let needed = self.state.secrets_for(node, &tasks, &next_images);
-        let mut secrets = needed
-            .filter_map(|(key, record)| {
-                Some((key.clone(), open_secret(key, record, &self.state, &self.config)?))
-            })
-            .collect();
+        let mut secrets = self.opened(needed);
+        let task_secrets = self.task_secrets(node, &tasks, &secrets);
         add_deploy_task_configs(&mut tasks, &mut secrets, &self.state, &self.config);
         let held_images = self.state.held_images_of(node);
         NodeOrders {
             index: self.applied.index(),
             tasks,
             secrets,
+            task_secrets,
             next_images,
             upcoming_images: self.upcoming_images(node),
             held_images: (!held_images.is_empty()).then(|| held_images.into_iter().collect()),
@@ -49,6 +51,44 @@ impl Replica {
             release: self.state.release_number_for(node),
             ..NodeOrders::default()
         }
+    }
+
+    fn opened<'a>(
+        &self,
+        secrets: impl IntoIterator<Item = (&'a SecretName, &'a SecretRecord)>,
+    ) -> NodeSecrets {
+        let open = |(key, record): (&SecretName, _)| {
+            Some((key.clone(), open_secret(key, record, &self.state, &self.config)?))
+        };
+        secrets.into_iter().filter_map(open).collect()
+    }
+
+    /// Returns the value of `NodeOrders::task_secrets`. Tasks of different versions may need different
+    /// values of one secret, of which `shared` has only one.
+    fn task_secrets(
+        &self,
+        node: NodeId,
+        tasks: &[TaskOrder],
+        shared: &NodeSecrets,
+    ) -> BTreeMap<TaskNumber, NodeSecrets> {
+        let candidates =
+            tasks.iter().filter(|task| task.should_run && self.state.needs_turns(node));
+        let own = candidates.filter_map(|task| {
+            let records = self.state.secrets_of_task(task, node);
+            let is_changed = |name| {
+                self.state
+                    .secrets
+                    .as_ref()
+                    .and_then(|it| it.get(name))
+                    .is_some_and(|it| it.former.is_some())
+            };
+            records
+                .iter()
+                .any(|(name, _)| is_changed(*name))
+                .then(|| (task.number, self.opened(records)))
+        });
+        own.filter(|(_, values)| values.iter().any(|(name, value)| shared.get(name) != Some(value)))
+            .collect()
     }
 
     /// Returns the images that the node should fetch in advance, each with its registry login:

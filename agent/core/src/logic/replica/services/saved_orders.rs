@@ -128,6 +128,11 @@ impl SavedOrders {
         self.write_next(outbox);
     }
 
+    /// Whether the newest orders have yet to be written.
+    pub(super) fn is_writing(&self) -> bool {
+        self.in_progress.is_some()
+    }
+
     /// When a failed write must be repeated.
     pub(super) fn retry_at(&self) -> Option<u64> {
         self.failure.as_ref()?.retry_at
@@ -180,5 +185,6 @@ fn wanted_tasks(orders: &NodeOrders) -> BTreeSet<TaskNumber> {
 }
 
 fn digest(orders: &NodeOrders) -> u64 {
-    codec::fingerprint_of(&(&orders.tasks, &orders.secrets, &orders.links, &orders.ingress))
+    let NodeOrders { tasks, secrets, task_secrets, links, ingress, turns, .. } = orders;
+    codec::fingerprint_of(&(tasks, secrets, task_secrets, links, ingress, turns))
 }

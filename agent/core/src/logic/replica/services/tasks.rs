@@ -12,12 +12,18 @@
 use super::{images::NodeImages, saved_orders::SavedOrders};
 use crate::logic::{
     plan::services::fixed_ports::FixedPorts,
-    replica::{Config, Replica, cluster::own_seat::LocalRaft, outbox::Outbox},
+    replica::{
+        Config, Replica, cluster::own_seat::LocalRaft, devices::kept_inputs::keep_inputs,
+        outbox::Outbox,
+    },
     state::State,
     supervisor::TaskSupervisor,
 };
 use disco_model::{
-    base::{cow_arc::CowArc, ids::Now},
+    base::{
+        cow_arc::CowArc,
+        ids::{NodeId, Now},
+    },
     cluster::condition::NodeCondition,
     cluster::node::ShutdownOrder,
     command::Command,
@@ -86,7 +92,12 @@ impl NodeTasks {
         stored_orders_at: u64,
     ) -> NodeTasks {
         let saved = SavedOrders::new(remembered.as_ref());
+        let mut supervisor = TaskSupervisor::new();
+        if let Some(orders) = &remembered {
+            supervisor.resume_turns(&orders.turns);
+        }
         NodeTasks {
+            supervisor,
             orders_are_old: true,
             saved,
             orders_from_disk: remembered,
@@ -167,6 +178,9 @@ impl NodeTasks {
         if self.follows_stored
             || self.leader_orders.as_ref().is_none_or(|previous| previous.index <= orders.index)
         {
+            if let Some(previous) = self.leader_orders.as_ref().or(self.orders_from_disk.as_ref()) {
+                keep_inputs(&mut orders, previous);
+            }
             self.follows_stored = false;
             self.leader_orders = Some(orders);
             self.orders_are_old = true;
@@ -221,7 +235,22 @@ impl NodeTasks {
 
     pub(in crate::logic::replica) fn handle_orders_saved(&mut self, outbox: &mut Outbox) {
         self.saved.handle_saved(outbox);
+        self.note_what_is_saved();
+    }
+
+    /// Tells the supervisor what it may act on. A turn also goes on if its progress cannot be
+    /// written, because a device with a full disk must still get back to a version that works.
+    fn note_what_is_saved(&mut self) {
         self.supervisor.set_unsaved(self.saved.unsaved_tasks());
+        if !self.saved.is_writing() {
+            self.supervisor.handle_turns_saved();
+        }
+    }
+
+    /// Records that a report has brought no orders.
+    pub(in crate::logic::replica) fn handle_lost_contact(&mut self) {
+        self.supervisor.handle_lost_contact();
+        self.orders_are_old |= self.supervisor.has_turns();
     }
 
     pub(in crate::logic::replica) fn handle_orders_not_saved(
@@ -231,7 +260,7 @@ impl NodeTasks {
         outbox: &mut Outbox,
     ) {
         self.saved.handle_failed(failure, now, outbox);
-        self.supervisor.set_unsaved(self.saved.unsaved_tasks());
+        self.note_what_is_saved();
     }
 
     /// Returns a failed disk if this node keeps failing to save its orders.
@@ -415,25 +444,42 @@ impl NodeTasks {
     fn follow(&mut self, mut orders: NodeOrders, outbox: &mut Outbox) {
         self.images.prefetch(orders.upcoming_images.take().unwrap_or_default(), outbox);
         self.images.hold(orders.held_images.as_deref().unwrap_or_default(), outbox);
+        self.supervisor.set_orders(orders.tasks.iter().cloned());
+        orders.turns = self.supervisor.turn_progress();
         self.saved.save(&orders, outbox);
-        self.supervisor.set_unsaved(self.saved.unsaved_tasks());
+        self.note_what_is_saved();
         self.supervisor.set_trusted(true);
         self.supervisor.set_secrets(orders.secrets);
+        self.supervisor.set_task_secrets(orders.task_secrets);
         self.supervisor.set_next_images(orders.next_images);
-        self.supervisor.set_orders(orders.tasks);
-        self.set_links(self.with_ports_of_awaited_images(orders.links), outbox);
+        if !self.supervisor.has_turns() {
+            self.set_links(self.with_ports_of_awaited_images(orders.links), outbox);
+        }
         self.set_ingress(*orders.ingress, outbox);
+    }
+
+    /// During the turns of the device `node`, passes its link table on with the tasks that serve now.
+    fn route_around_turns(&mut self, node: NodeId, outbox: &mut Outbox) {
+        if self.supervisor.has_turns()
+            && let Some(orders) = &self.leader_orders
+        {
+            let mut links = orders.links.clone();
+            self.supervisor.route_around_turns(node, &mut links);
+            self.set_links(links, outbox);
+        }
     }
 
     /// Passes the supervisor's calls, such as starting or stopping a task, on to the container
     /// runtime. A node that was removed from the cluster shuts down instead.
-    fn poll(&mut self, now: u64, outbox: &mut Outbox) {
+    fn poll(&mut self, node: NodeId, now: u64, outbox: &mut Outbox) {
         if let Some(deadline) = self.removal_deadline {
             return self.shut_down_after_removal(deadline, now, outbox);
         }
 
-        // Before a task starts, stop forwarding any host port on which it will listen itself.
         let calls = self.supervisor.poll(now);
+        self.route_around_turns(node, outbox);
+
+        // Before a task starts, stop forwarding any host port on which it will listen itself.
         for call in &calls {
             self.free_ports_for(call, outbox);
         }
@@ -502,7 +548,10 @@ impl Replica {
             self.tasks.images.refresh(&self.state, &self.raft, &mut self.outbox);
         }
         self.tasks.supervisor.set_wall_clock(self.now.wall);
-        self.tasks.poll(self.now.mono, &mut self.outbox);
+        self.tasks.poll(self.config.node, self.now.mono, &mut self.outbox);
+        if self.tasks.supervisor.advance_turns(self.now.mono) {
+            self.refresh_orders();
+        }
         if !self.tasks.is_removed()
             && !self.plans_soon()
             && self.tasks.own_news(&self.state, &self.config, self.is_caught_up_leader()).is_some()

@@ -59,6 +59,9 @@ impl State {
         if turns_on(levels::DEVICES) {
             self.decide_older_placements();
         }
+        if turns_on(levels::TURNS) {
+            self.record_older_device_versions();
+        }
 
         // These steps run at every raise, and skip the records that are converted already.
         self.begin_history();

@@ -24,7 +24,7 @@ impl State {
             next_event stamp_ms destroying feature_level_in_use services tasks last_task script has_too_few_nodes rotation ca_version launch
             feature_level admins projects users volumes secrets images noticed certificates dns_names origin pieces lineage lost_before
             addresses retiring drill isolates_builds kept_manifests replaced_node
-            device_release fleet
+            device_release fleet removed_devices
         };
 
         // Skip fields that are `None`, so that a build with a new, unused field computes the same

@@ -362,6 +362,7 @@ impl State {
         self.event("node.left", &node.name, text);
         if node.is_device() {
             self.keep_volumes_of_removed(&node);
+            self.keep_record_of_removed(&node);
         }
         self.forget_trashed_on(id);
         CommandOutcome::Done

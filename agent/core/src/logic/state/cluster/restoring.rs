@@ -88,7 +88,7 @@ impl State {
             cluster, name, settings, kv, kv_bytes, feature_level_in_use, services, tasks, last_task, script, projects, users, volumes, secrets,
             certificates, dns_names, drill, isolates_builds, kept_manifests, replaced_node: _,
             // Only devices, which outlive their servers, need these.
-            nodes, addresses, fleet,
+            nodes, addresses, fleet, removed_devices,
             // These belong to the old nodes and machines, or to the old CA. `disco restore` pushes
             // the images again.
             ca: _, epoch: _, desired_nodes: _, removed: _, next_member: _, instances: _, next_ordinal: _, launches: _, tokens: _,
@@ -108,6 +108,7 @@ impl State {
         self.drill = drill;
         self.kept_manifests = kept_manifests;
         self.isolates_builds = isolates_builds;
+        self.removed_devices = removed_devices;
 
         self.restore_devices(nodes, fleet, self.stamp_ms.saturating_sub(backup.at_ms));
         self.cap_awaited_nodes(awaited_nodes);

@@ -183,7 +183,7 @@ impl State {
             certificates, cluster: _, name: _, ca: _, epoch: _, settings: _, desired_nodes: _, removed: _, next_member: _, next_ordinal: _, kv: _,
             kv_bytes: _, clients: _, next_event: _, destroying: _, feature_level_in_use: _, last_task: _, has_too_few_nodes: _,
             rotation: _, ca_version: _, launch: _, feature_level: _, users: _, noticed: _, dns_names: _, pieces: _, origin: _,
-            fleet: _,
+            fleet: _, removed_devices: _,
             lineage, lost_before: _, addresses: _, retiring: _, drill: _, isolates_builds: _, kept_manifests: _, replaced_node: _,
             device_release: _,
         } = self;
@@ -204,7 +204,10 @@ impl State {
         launches.iter_mut().for_each(|at| set_back.correct(at));
         tokens.values_mut().for_each(|token| set_back.correct_token(token));
         events.iter_mut().for_each(|event| set_back.correct(&mut event.at_ms));
-        tasks.values_mut().for_each(|task| set_back.correct(&mut task.placed_ms));
+        for task in tasks.values_mut() {
+            set_back.correct(&mut task.placed_ms);
+            task.down_since_ms.iter_mut().for_each(|ms| set_back.correct(ms));
+        }
         admins.iter_mut().for_each(|admins| set_back.correct_admins(admins));
 
         services.values_mut().for_each(|service| set_back.correct_service(service));

@@ -2,14 +2,18 @@
 //!
 //! The leader's plan, the service's condition and the status all read this one assessment.
 
-use crate::logic::state::{Assessor, State, TRIES};
+use crate::logic::{
+    levels,
+    state::{Assessor, State, TRIES},
+};
 use disco_model::{
+    base::ids::NodeId,
     cluster::node::{NodeRecord, NodeState},
     services::{
         health::WaitCondition,
-        service::Replicas,
+        service::{Replicas, ServiceSpec},
         service_record::{DeviceProgress, Rollout, ServiceRecord},
-        task::{TaskRecord, TaskState},
+        task::{TaskRecord, TaskState, turn::RestartCause},
     },
 };
 
@@ -40,10 +44,24 @@ pub(crate) struct Device<'a> {
     dependency: Option<&'a str>,
 }
 
+impl Device<'_> {
+    /// Whether the device lacks its version, and its update is under way or can begin.
+    pub(crate) fn has_work(&self) -> bool {
+        matches!(
+            self.stage,
+            Stage::Trying | Stage::Due | Stage::Vacant | Stage::Waiting { is_brief: true }
+        )
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// The device's version has worked there.
     Updated,
+    /// The device has its version, but the task is down. That says nothing about the version.
+    Down,
+    /// The device's download makes no progress, or it must upgrade Disco first.
+    Stalled,
     /// It is the device's turn, or its new task has yet to work.
     Trying,
     /// The device has an old task, and waits for its turn.
@@ -64,20 +82,37 @@ pub(crate) enum Stage {
 pub(crate) struct Tally {
     pub devices: usize,
     pub updated: usize,
+    /// Those of `updated` that are no servers.
+    pub proven: usize,
+    /// Without the failures that have an excuse.
     pub failed: usize,
     pub trying: usize,
+    /// A single failure does not halt a version that works elsewhere.
+    forgives_one: bool,
+}
+
+/// Whether `faulty` of these `devices` are too many for faults of their own: all of them, or more
+/// than a tenth and at least two.
+fn are_too_many(faulty: usize, devices: usize) -> bool {
+    faulty * SHARE > devices && (faulty >= 2 || faulty == devices)
 }
 
 impl Tally {
-    /// Whether more than a tenth of the devices that have finished their turn have failed.
+    /// Whether too many of the devices that have finished their turn have failed.
     pub(crate) fn is_halted(&self) -> bool {
-        self.failed * SHARE > self.failed + self.updated
+        let tried = self.failed + self.updated;
+        if self.forgives_one {
+            are_too_many(self.failed, tried)
+        } else {
+            self.failed * SHARE > tried
+        }
     }
 
     /// Returns how many more devices may begin their turn. One goes first, and after its success a
-    /// tenth at a time, or `parallel` if that is more.
-    pub(crate) fn free_turns(&self, parallel: usize) -> usize {
-        let at_once = if self.updated == 0 { 1 } else { parallel.max(self.devices / SHARE) };
+    /// tenth at a time, or `parallel` if that is more. A server's success proves nothing `for_device`.
+    pub(crate) fn free_turns(&self, parallel: usize, for_device: bool) -> usize {
+        let successes = if for_device { self.proven } else { self.updated };
+        let at_once = if successes == 0 { 1 } else { parallel.max(self.devices / SHARE) };
         at_once.saturating_sub(self.trying)
     }
 }
@@ -87,14 +122,18 @@ impl<'a> Fleet<'a> {
         self.devices.iter().filter(|device| device.is_present)
     }
 
+    pub(crate) fn device(&self, node: NodeId) -> Option<&Device<'a>> {
+        self.devices.binary_search_by_key(&node, |it| it.node.id).ok().map(|at| &self.devices[at])
+    }
+
+    /// Returns the numbers of the devices for which `version` of `service` is meant.
+    pub(crate) fn tally(&self, service: &ServiceRecord, version: u64) -> Tally {
+        if version == service.version { self.newest } else { self.former }
+    }
+
     /// Whether a present device lacks its version, and its update is under way or can begin.
     pub(crate) fn has_work(&self) -> bool {
-        self.present().any(|device| {
-            matches!(
-                device.stage,
-                Stage::Trying | Stage::Due | Stage::Vacant | Stage::Waiting { is_brief: true }
-            )
-        })
+        self.present().any(Device::has_work)
     }
 
     /// Returns the service whose update the devices wait for, if no device can go on without it.
@@ -123,15 +162,19 @@ impl<'a> Assessor<'a> {
         if !state.is_fleet(service) {
             return None;
         }
-        let mut fleet =
-            Fleet { devices: Vec::new(), newest: Tally::default(), former: Tally::default() };
+        let forgives_one =
+            state.allows(levels::TURNS) && state.has_devices_for(&service.name, service.spec());
+        let empty = Tally { forgives_one, ..Tally::default() };
+        let mut fleet = Fleet { devices: Vec::new(), newest: empty, former: empty };
         for node in state.nodes.values() {
             let Some(device) = self.device(service, node) else { continue };
             let is_newest = device.version == service.version;
             let tally = if is_newest { &mut fleet.newest } else { &mut fleet.former };
             tally.devices += 1;
             tally.updated += usize::from(device.stage == Stage::Updated);
-            tally.failed += usize::from(device.stage == Stage::Failed);
+            tally.proven += usize::from(device.stage == Stage::Updated && node.is_device());
+            let is_excused = || service.late_node(node.id).is_some_and(|it| it.excuse.is_some());
+            tally.failed += usize::from(device.stage == Stage::Failed && !is_excused());
             tally.trying += usize::from(device.stage == Stage::Trying && device.is_present);
             fleet.devices.push(device);
         }
@@ -142,7 +185,12 @@ impl<'a> Assessor<'a> {
                 device.stage = Stage::Halted;
             } else if device.is_present
                 && matches!(device.stage, Stage::Due | Stage::Vacant)
-                && let Some(dependency) = state.awaited_on_device(service, device)
+                && let Some(dependency) = state.awaited_on_device(
+                    &service.specs[&device.version],
+                    device.node,
+                    device.stage == Stage::Vacant,
+                    |_| false,
+                )
             {
                 let is_brief =
                     dependency.is_updating() && !dependency.has_failed_on(device.node.id);
@@ -163,21 +211,39 @@ impl<'a> Assessor<'a> {
         }
         let version = state.version_for(service, node.id)?;
         let wanted = || state.tasks_on(service, node.id).filter(|task| task.should_run);
-        let current = wanted().filter(|task| !state.is_outdated(service, task));
+        if let Some(task) = wanted().find(|task| task.open_part().is_some_and(|it| !it.is_restart))
+        {
+            let (task, stage) = (Some(task), Stage::Trying);
+            return Some(Device { node, is_present, version, task, stage, dependency: None });
+        }
+        let current =
+            wanted().filter(|task| !state.is_outdated(service, task) && task.open_part().is_none());
         let task = current.min_by_key(|task| !task.is_up());
 
         // A turn ends when the device goes absent.
         let late = service.late_node(node.id);
         let has_turn = is_present && late.is_some_and(|it| it.turn_ms >= Some(node.since_ms));
         // A task that breaks after its update is over says nothing about that update.
-        let has_worked =
-            |task: &TaskRecord| late.is_none() && task.started && !self.is_job(service);
         let has_failed = service.has_failed_on(node.id);
+        let has_worked = |task: &TaskRecord| {
+            (late.is_none() && task.started && !self.is_job(service))
+                || (task.has_passed_turn.is_some() && !has_failed)
+        };
+        let is_deployed = service.rollout == Rollout::Done || service.has_resumed_rollout();
+        let is_stalled = || {
+            wanted().any(|task| task.last_report.stalled.is_some())
+                || (task.is_none() && wanted().next().is_some() && state.is_too_old_for_turns(node))
+        };
         let stage = match task {
+            Some(task) if task.down_since_ms.is_some() && has_failed => Stage::Failed,
+            Some(task) if task.down_since_ms.is_some() && (is_deployed || has_worked(task)) => {
+                Stage::Down
+            }
             // A task that keeps crashing is up now and then, which is no recovery.
             Some(task) if has_failed && task.last_report.restarts >= TRIES => Stage::Failed,
             Some(task) if self.works(service, task) || has_worked(task) => Stage::Updated,
             _ if has_failed => Stage::Failed,
+            _ if is_stalled() => Stage::Stalled,
             Some(_) => Stage::Trying,
             None if has_turn => Stage::Trying,
             None if wanted().next().is_some() => Stage::Due,
@@ -195,7 +261,7 @@ impl<'a> Assessor<'a> {
     }
 
     /// Whether each present device runs what it should. A device on which the update has failed has
-    /// a problem of its own, and so has the service that another device waits for.
+    /// a problem of its own, as has one whose task is down, or the service that another one waits for.
     pub(in crate::logic::state) fn is_fleet_ready(
         &self,
         service: &ServiceRecord,
@@ -203,15 +269,59 @@ impl<'a> Assessor<'a> {
     ) -> bool {
         let state = self.state;
         let is_ready = |device: &Device| match (device.stage, device.task) {
+            _ if self.is_restarting(service, device) => false,
             (Stage::Updated, Some(task)) => {
                 let mut tasks = state.tasks_on(service, task.node);
                 task.is_healthy(Some(device.node.state))
                     && tasks.all(|it| it.number == task.number || !state.is_alive(it))
             }
-            (Stage::Failed | Stage::Halted | Stage::Waiting { is_brief: false }, _) => true,
-            _ => false,
+            (Stage::Down | Stage::Stalled | Stage::Failed | Stage::Halted, _) => true,
+            (stage, _) => stage == Stage::Waiting { is_brief: false },
         };
-        fleet.present().all(is_ready) && state.closed_port(service).is_none()
+        fleet.present().all(is_ready)
+            && state.closed_port(service).is_none()
+            && self.fleet_failure(service, fleet).is_none()
+    }
+
+    /// Whether a user has restarted the task of `service` on `device`, and its turn is not over.
+    fn is_restarting(&self, service: &ServiceRecord, device: &Device) -> bool {
+        let is_restarted = |task: &TaskRecord| {
+            task.restart_cause == Some(RestartCause::Request)
+                || task.open_part().is_some_and(|it| it.is_restart)
+        };
+        self.state
+            .tasks_on(service, device.node.id)
+            .any(|task| task.should_run && is_restarted(task))
+    }
+
+    /// Returns the task of `service` that is down on a present `device`, unless a turn is at work on it.
+    fn down_task(&self, service: &'a ServiceRecord, device: &Device) -> Option<&'a TaskRecord> {
+        let is_settled = device.is_present
+            && device.stage != Stage::Trying
+            && !self.is_restarting(service, device);
+        let mut tasks = self.state.tasks_on(service, device.node.id);
+        tasks.find(|task| is_settled && task.should_run && task.down_since_ms.is_some())
+    }
+
+    /// Returns a message if `service` is down on too many of its present devices.
+    pub(in crate::logic::state) fn fleet_failure(
+        &self,
+        service: &ServiceRecord,
+        fleet: &Fleet,
+    ) -> Option<String> {
+        let service = self.state.services.get(&service.name)?;
+        let down = Vec::from_iter(
+            fleet.present().filter_map(|it| Some((it.node, self.down_task(service, it)?))),
+        );
+        let (present, (node, task)) = (fleet.present().count(), down.first()?);
+        let why = task.last_report.down.as_deref().unwrap_or_default();
+        are_too_many(down.len(), present).then(|| {
+            format!(
+                "it is down on {} of {present} present devices, such as {}: {why}",
+                down.len(),
+                node.name
+            )
+        })
     }
 
     /// Returns which devices lack the newest version of `service`, or `None` if it is not placed on
@@ -220,7 +330,9 @@ impl<'a> Assessor<'a> {
         let state = self.state;
         let mut progress = DeviceProgress::default();
         let Some(fleet) = self.fleet(service) else {
-            let wanted = state.tasks_of(&service.name).filter(|task| task.should_run);
+            let wanted = state
+                .tasks_of(&service.name)
+                .filter(|it| it.should_run && it.open_part().is_none());
             for task in wanted.filter(|task| state.is_device(task.node)) {
                 if task.version == service.version {
                     progress.updated += 1;
@@ -235,7 +347,8 @@ impl<'a> Assessor<'a> {
         for device in &fleet.devices {
             let is_excluded = device.version != service.version;
             let has_newest = device.task.is_some_and(|task| task.version == service.version);
-            if device.stage == Stage::Updated && has_newest {
+            progress.down.extend(self.down_task(service, device).map(|task| task.node));
+            if matches!(device.stage, Stage::Updated | Stage::Down) && has_newest {
                 progress.updated += u32::from(!is_excluded);
                 continue;
             }
@@ -246,6 +359,8 @@ impl<'a> Assessor<'a> {
                 progress.excluded += 1;
             } else if !device.is_present {
                 progress.absent += 1;
+            } else if device.stage == Stage::Stalled {
+                progress.stalled.push(device.node.id);
             }
         }
         // Without a former version, the devices that `update.only` excludes run nothing.
@@ -263,16 +378,16 @@ impl<'a> Assessor<'a> {
 
 /// Frozen: replaying the log can call these methods.
 impl State {
-    /// Returns the dependency whose task on `device` must get ready before the next one of
-    /// `service`. An update waits for the dependency's own update. A first task takes any version
-    /// of it.
-    fn awaited_on_device(
+    /// Returns the dependency whose task on `node` must get ready before one with `spec`. An update
+    /// waits for the dependency's own update. A first task (`is_first`) takes any version of it. The
+    /// services for which `is_ignored` holds are not awaited.
+    pub(crate) fn awaited_on_device(
         &self,
-        service: &ServiceRecord,
-        device: &Device,
+        spec: &ServiceSpec,
+        node: &NodeRecord,
+        is_first: bool,
+        is_ignored: impl Fn(&str) -> bool,
     ) -> Option<&ServiceRecord> {
-        let spec = &service.specs[&device.version];
-        let node = device.node;
         let declared = spec.after.iter().flatten().map(|(name, until)| (name.as_str(), *until));
         let owner = spec.network_owner().map(|name| (name, WaitCondition::Started));
         declared.chain(owner).find_map(|(name, until)| {
@@ -280,12 +395,15 @@ impl State {
             let is_local = dependency.spec().replicas == Replicas::EveryNode
                 && self.may_run(node, name, dependency.spec())
                 && self.version_for(dependency, node.id).is_some();
-            if !is_local || (dependency.has_failed_on(node.id) && until.accepts_failure()) {
+            if !is_local
+                || is_ignored(name)
+                || (dependency.has_failed_on(node.id) && until.accepts_failure())
+            {
                 return None;
             }
             let is_met = self.tasks_on(dependency, node.id).any(|task| {
                 task.should_run
-                    && (device.stage == Stage::Vacant || !self.is_outdated(dependency, task))
+                    && (is_first || !self.is_outdated(dependency, task))
                     && has_reached(task, until)
             });
             (!is_met).then_some(dependency)

@@ -2,6 +2,7 @@
 //! Decision 0036 has the rules that follow from these two facts.
 
 mod absence;
+pub(super) mod differences;
 mod enrolment;
 pub(super) mod fleet;
 mod fleet_key;
@@ -10,8 +11,10 @@ mod network;
 mod placement;
 mod port;
 pub(super) mod problems;
+pub(super) mod records;
 mod release;
 mod take_over;
+mod turns;
 mod updates;
 mod volumes;
 

@@ -44,7 +44,17 @@ impl State {
     fn view_of(&self, device: &NodeRecord) -> State {
         let services = self.services_around(device);
         let mut tasks = TaskTable::default();
-        self.tasks.on(device.id).for_each(|task| tasks.insert(task.clone()));
+        for task in self.tasks.on(device.id) {
+            let mut task = task.clone();
+            // The device may run either task of a turn before it gets its next table.
+            if task.turn.is_some() && task.should_run || self.successor_in_turn(&task).is_some() {
+                task.should_run = true;
+                if task.last_report.state.ended() {
+                    task.last_report.state = TaskState::Held;
+                }
+            }
+            tasks.insert(task);
+        }
 
         let mut nodes = BTreeMap::new();
         for server in self.indexed_servers() {

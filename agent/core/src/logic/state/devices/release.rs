@@ -19,6 +19,8 @@ use disco_model::{
 const ARCHITECTURES_MAX: usize = 8;
 /// The most bytes that are stored of the reason why a release has failed on a device.
 const FAILURE_BYTES_MAX: usize = 200;
+/// How the version of the only release begins that has devices, but no turns.
+const RELEASE_WITHOUT_TURNS: &str = "0.4.";
 
 /// Frozen: replaying the log can call these methods.
 impl State {
@@ -143,6 +145,29 @@ impl State {
             }
             _ => ProgramStep::Keep,
         }
+    }
+
+    /// Whether `device` runs a release that carries out turns. A program on trial is not recorded, and
+    /// the device may still fall back from it to the one that is.
+    pub(crate) fn can_take_turn(&self, device: &NodeRecord) -> bool {
+        let may_fall_back =
+            device.program.as_ref().is_some_and(|it| it.version.starts_with(RELEASE_WITHOUT_TURNS));
+        !self.is_too_old_for_turns(device) && !may_fall_back
+    }
+
+    /// Returns why `device`, which is too old for turns, will not upgrade by itself.
+    pub(crate) fn obstacle_to_upgrade(&self, device: &NodeRecord) -> Option<String> {
+        let Some(release) = self.device_release.as_deref() else {
+            return Some("`disco upgrade` has not given the cluster a `discod` for devices".into());
+        };
+        let program = device.program.as_deref()?;
+        if let Some(why) = &program.failure {
+            return Some(format!("its upgrade has failed ({why})"));
+        }
+        let has_newer =
+            release.programs.get(&program.architecture).is_some_and(|it| *it != program.sha256);
+        (!has_newer)
+            .then(|| format!("the cluster has no newer `discod` for {}", program.architecture))
     }
 
     /// Returns why the program that a `device` has on trial cannot be confirmed yet.

@@ -9,7 +9,7 @@ use disco_model::{
     services::{
         service::{Replicas, ServiceSpec},
         service_record::{FormerVersion, Rollout, ServiceRecord},
-        task::{HandOver, TaskNumber, TaskRecord},
+        task::{HandOver, TaskNumber, TaskRecord, turn::RestartCause},
     },
 };
 
@@ -41,11 +41,13 @@ impl State {
         })
     }
 
-    /// Returns the version of `service` that is meant for `node`. There is none if `update.only`
-    /// excludes the node, and the service has no former version for it.
+    /// Returns the version of `service` that is meant for `node`. If `update.only` excludes the node,
+    /// that is the former version or a newer one that the device has had, and there may be none.
     pub(crate) fn version_for(&self, service: &ServiceRecord, node: NodeId) -> Option<u64> {
         if self.is_excluded(service, node) {
-            self.former_version_for(service, node)
+            let own =
+                self.device_version(service, node).filter(|it| service.specs.contains_key(it));
+            self.former_version_for(service, node).max(own)
         } else {
             Some(service.version)
         }
@@ -63,9 +65,11 @@ impl State {
     pub(crate) fn is_outdated(&self, service: &ServiceRecord, task: &TaskRecord) -> bool {
         Some(task.version) < self.version_for(service, task.node)
             || self.awaits_restart(service, task)
+            || task.restart_cause == Some(RestartCause::Secret)
     }
 
-    fn awaits_restart(&self, service: &ServiceRecord, task: &TaskRecord) -> bool {
+    /// Whether a user has restarted `service`, and `task` is one that `update.only` excludes.
+    pub(crate) fn awaits_restart(&self, service: &ServiceRecord, task: &TaskRecord) -> bool {
         service.former.as_ref().is_some_and(|former| Some(task.number) <= former.restarts_up_to)
             && self.is_excluded(service, task.node)
     }

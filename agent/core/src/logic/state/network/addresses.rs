@@ -178,9 +178,9 @@ impl State {
 
         // Clients may have cached the address of a stopped task, so reuse it, preferably the
         // predecessor's.
-        let stopped = self
-            .tasks_of(service)
-            .filter(|task| is_confirmed_stopped(task) && task.address.is_some());
+        let stopped = self.tasks_of(service).filter(|task| {
+            is_confirmed_stopped(task) && task.address.is_some() && !self.is_way_back(task)
+        });
         let best = stopped.min_by_key(|task| {
             let is_predecessor = Some(task.number) == predecessor;
             // A stopped task may be keeping its files for its own replacement, which should get its

@@ -458,7 +458,9 @@ impl State {
     /// tasks that are not being stopped.
     pub(super) fn tasks_taking_connections<'a>(&'a self, service: &'a str) -> Vec<&'a TaskRecord> {
         let alive = || self.tasks_of(service).filter(|task| self.is_alive(task));
-        let healthy = alive().filter(|task| task.last_report.state == TaskState::Running);
+        let healthy = alive().filter(|task| {
+            task.last_report.state == TaskState::Running && !self.is_replaced_in_turn(task)
+        });
         let (mut tasks, stopping): (Vec<_>, Vec<_>) =
             healthy.partition(|task| self.should_keep_serving(task));
 

@@ -282,6 +282,14 @@ impl State {
             migration,
         );
 
+        for name in Vec::from_iter(
+            self.services_of(project)
+                .filter(|it| it.device_versions.is_some())
+                .map(|it| it.name.clone()),
+        ) {
+            self.drop_unused_values(&name);
+        }
+
         // Remember each stack's volumes, so that its secrets are kept as long as they have data.
         self.record_stack_volumes(project, changes.stacks);
     }
@@ -298,6 +306,7 @@ impl State {
             set_by: Some(SecretOrigin::Stack(secret.stack)),
             // This says where Compose variables like `${PASSWORD}` occur in the value.
             composition: secret.composition.map(Box::new),
+            former: self.values_before_deploy(project, name),
             ..SecretRecord::default()
         };
         self.store_secret(SecretName::new(project.clone(), name), record);

@@ -63,9 +63,9 @@ impl State {
         }
     }
 
-    pub(in crate::logic::state) fn services_of<'a>(
+    pub(crate) fn services_of<'a>(
         &'a self,
-        project: &'a ProjectName,
+        project: &ProjectName,
     ) -> impl Iterator<Item = &'a ServiceRecord> {
         self.services.values().filter(|service| project.owns(&service.name))
     }

@@ -9,6 +9,7 @@ use crate::logic::{
     state::{State, TurnBackup},
 };
 use disco_model::{
+    base::units::duration,
     cluster::node::NodeState,
     projects::project::ProjectName,
     services::{
@@ -162,7 +163,9 @@ impl<'a> Assessor<'a> {
             return Finding::Own(Condition::Blocked(cause(service, reason, message)));
         }
         // In an update of devices, missing data fails only the device that lacks it.
-        if let Some(task) = self.current_tasks(service).find(|task| task.last_report.lacks_data())
+        if let Some(task) = self
+            .current_tasks(service)
+            .find(|task| task.last_report.lacks_data() && !self.is_fault_of_device(service, task))
             && !(service.is_updating() && self.state.is_fleet(service))
         {
             let message = task.last_report.error.clone();
@@ -176,6 +179,11 @@ impl<'a> Assessor<'a> {
         let (reason, message) =
             self.missing_prerequisite(service).unwrap_or_else(|| self.current_activity(service));
         Finding::Own(Condition::Progressing(cause(service, reason, message)))
+    }
+
+    /// Whether `task` is down on one device of a fleet, which has a problem of its own then.
+    fn is_fault_of_device(&self, service: &ServiceRecord, task: &TaskRecord) -> bool {
+        task.down_since_ms.is_some() && self.state.is_fleet(service)
     }
 
     /// Assesses a `service` that waits for `dependency`; `message` describes that wait.
@@ -253,7 +261,7 @@ impl<'a> Assessor<'a> {
     /// Returns the reason and a message if the service has failed, because its update has stopped
     /// or one of its current tasks has failed for good. A service that a user has stopped never
     /// counts as failed.
-    fn failure(&self, service: &ServiceRecord) -> Option<(Reason, String)> {
+    fn failure(&self, service: &'a ServiceRecord) -> Option<(Reason, String)> {
         if service.manual_stop.is_some() {
             return None;
         }
@@ -285,10 +293,20 @@ impl<'a> Assessor<'a> {
     }
 
     /// Returns the reason and a message if one of the service's current tasks has failed for good.
-    fn task_failure(&self, service: &ServiceRecord) -> Option<(Reason, String)> {
-        let task = self.current_tasks(service).find(|task| {
-            task.last_report.state == TaskState::Failed && !self.state.is_absent_device(task.node)
-        })?;
+    fn task_failure(&self, service: &'a ServiceRecord) -> Option<(Reason, String)> {
+        if let Some(message) = self.fleet(service).and_then(|it| self.fleet_failure(service, &it)) {
+            return Some((Reason::Crashing, message));
+        }
+        // One device of a fleet has a problem of its own, and an open turn has yet to be judged.
+        let is_excepted = |task: &TaskRecord| {
+            self.state.is_absent_device(task.node)
+                || self.is_fault_of_device(service, task)
+                || task.restart_cause.is_some()
+                || self.state.is_in_open_turn(task)
+        };
+        let task = self
+            .current_tasks(service)
+            .find(|task| task.last_report.state == TaskState::Failed && !is_excepted(task))?;
         let message = task.problem().unwrap_or("it exited");
         Some((Reason::Exited, format!("task {} has failed: {message}", task_display_name(task))))
     }
@@ -466,7 +484,9 @@ impl<'a> Assessor<'a> {
         }
         // Look for a task of the current version that is not healthy yet. Prefer one that reports
         // an error. It goes before a stopping old task, whose time must not hide that of a new one.
-        let unhealthy = current_tasks().filter(|task| !task.is_healthy(self.node_state_of(task)));
+        let unhealthy = current_tasks().filter(|task| {
+            !task.is_healthy(self.node_state_of(task)) && !self.is_fault_of_device(service, task)
+        });
         if let Some(task) = unhealthy.max_by_key(|task| task.problem().is_some()) {
             return (Reason::Starting, progress_or_error(task));
         }
@@ -491,6 +511,12 @@ impl<'a> Assessor<'a> {
             {
                 return (Reason::Starting, format!("volume {name} is being backed up first"));
             }
+        }
+        // The first device of an update runs the new task for a while before the others get it.
+        if let Some((task, part)) = current_tasks().find_map(|it| Some((it, it.open_part()?))) {
+            let watch =
+                format!("{} is watched for {}", task_display_name(task), duration(part.watch_ms));
+            return (Reason::Starting, if part.watch_ms > 0 { watch } else { String::new() });
         }
         // One device that has no room blocks no version that works on others.
         if self.fleet(service).is_some_and(|fleet| fleet.newest.updated > 0 || !fleet.has_work()) {

@@ -330,7 +330,7 @@ impl State {
     /// differs for each new task. This returns the fixed number to use instead, and stores it on
     /// first use. 0 means a name without a number. Returns `None` for services whose tasks use
     /// their own numbers.
-    pub(super) fn pin_hostname_number(&mut self, name: &str) -> Option<u64> {
+    pub(in crate::logic::state) fn pin_hostname_number(&mut self, name: &str) -> Option<u64> {
         // `HAND_OVER` is the release that added fixed host names. All managers must compute the
         // same state, so the rule is off until they all run it.
         if !self.allows(levels::HAND_OVER) {

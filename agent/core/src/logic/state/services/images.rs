@@ -313,11 +313,14 @@ impl State {
     /// Returns the images and uploads that a device may get, each with its service: those of its
     /// tasks, and those that it is told to fetch in advance.
     pub fn images_of_device(&self, device: NodeId) -> impl Iterator<Item = (&str, Image)> {
-        let of_tasks = self.tasks.on(device).flat_map(move |task| {
-            let next = self.next_image(task).and_then(|next| {
-                Some(self.services.get(&task.service)?.specs.get(&next.version)?.as_ref())
-            });
-            self.spec_of(task).into_iter().chain(next).map(|spec| (task.service.as_str(), spec))
+        let of_tasks = self
+            .tasks
+            .on(device)
+            .filter_map(|task| Some((task.service.as_str(), self.spec_of(task)?)));
+        let next = self.next_images_of(device).into_iter().flat_map(|next| {
+            let service = self.tasks[&next.task].service.as_str();
+            let images = next.files.into_iter().chain(next.added).chain([next.image]);
+            images.map(move |image| (service, image))
         });
         let upcoming = self.upcoming_services(device).map(|it| (it.name.as_str(), it.spec()));
         let containers = of_tasks
@@ -336,7 +339,7 @@ impl State {
             let images = Vec::from_iter(containers.flat_map(|container| container.file_images()));
             images.into_iter().map(move |image| (task.service.as_str(), image))
         });
-        of_specs.chain(wanted)
+        of_specs.chain(next).chain(wanted)
     }
 
     /// Whether `node` has the image `digest` because it runs a task with that image, or is the

@@ -40,6 +40,7 @@ impl State {
             // Remember the digest of the image's tag, which may be known only through this service.
             let tag = self.registry_image_of(name);
             self.services.remove(name);
+            self.drop_unused_values(name);
             self.update_remembered_tags(name, tag, UpdateKind::Deploy);
 
             for task in self.tasks.values_mut().filter(|task| task.service == *name) {

@@ -84,6 +84,21 @@ impl State {
     }
 }
 
+/// Not frozen: replaying the log never calls these methods.
+impl State {
+    /// Returns the value of `TurnOrder::ports`.
+    pub(in crate::logic::state) fn ports_to_serve(
+        &self,
+        service: &ServiceRecord,
+        task: &TaskRecord,
+    ) -> Vec<u16> {
+        let spec =
+            self.spec_of(task).filter(|it| task.version == service.version && it.has_own_network());
+        let served = spec.into_iter().flat_map(published).filter(|port| was_served(service, *port));
+        served.map(|(port, _)| port).collect()
+    }
+}
+
 /// Returns a message if none of the `new_tasks` listens on a port that `service` has served.
 fn port_closed_by_all<'a, Tasks: Iterator<Item = &'a TaskRecord>>(
     service: &ServiceRecord,

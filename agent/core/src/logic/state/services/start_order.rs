@@ -97,6 +97,11 @@ impl State {
     /// migration. It waits for the backups before its update, for the restore of its volumes, for a
     /// pending rollback of its project, and for its dependencies.
     pub(super) fn waits_for_prerequisites(&self, service: &ServiceRecord) -> bool {
+        self.waits_for_own_data(service) || self.waits_for_others(service).is_some()
+    }
+
+    /// The part of `waits_for_prerequisites` that is not about dependencies.
+    fn waits_for_own_data(&self, service: &ServiceRecord) -> bool {
         let are_volumes_being_restored =
             service.changed_data.as_ref().is_some_and(|data| data.is_being_restored);
         if are_volumes_being_restored {
@@ -114,7 +119,7 @@ impl State {
                 return true;
             }
         }
-        self.waits_for_others(service).is_some()
+        false
     }
 
     /// Returns a message if the service's newest version waits for a dependency. Once all replicas
@@ -132,6 +137,14 @@ impl State {
     pub(crate) fn first_unmet_dependency<'a>(
         &self,
         service: &'a ServiceRecord,
+    ) -> Option<(&'a str, String)> {
+        self.first_unmet_dependency_except(service, |_| false)
+    }
+
+    fn first_unmet_dependency_except<'a>(
+        &self,
+        service: &'a ServiceRecord,
+        is_ignored: impl Fn(&str) -> bool,
     ) -> Option<(&'a str, String)> {
         let spec = service.spec();
         // An urgent version waits only for the dependencies that are being updated too.
@@ -159,7 +172,7 @@ impl State {
 
         let (dependency, condition) = declared
             .chain(implied)
-            .filter(|(name, _)| !self.is_awaited_on_each_device(service, name))
+            .filter(|(name, _)| !is_ignored(name) && !self.is_awaited_on_each_device(service, name))
             .find(|(name, condition)| !self.has_reached(name, *condition))?;
         let name = ProjectName::from_full_name(&service.name).short_name(dependency).into_owned();
         let message = match condition {
@@ -292,6 +305,20 @@ impl State {
 
 /// Not frozen: replaying the log never calls these methods.
 impl State {
+    /// Like `is_update_waiting`, apart from the dependencies that are in the same turn of a device,
+    /// which the device awaits itself.
+    pub(crate) fn is_turn_waiting(
+        &self,
+        service: &ServiceRecord,
+        is_in_turn: impl Fn(&str) -> bool,
+    ) -> bool {
+        service.migration.is_some()
+            || self.waits_for_own_data(service)
+            || self.awaited_migration(service).is_some()
+            || (service.rollout != Rollout::Done
+                && self.first_unmet_dependency_except(service, is_in_turn).is_some())
+    }
+
     /// Returns the services whose update is waiting, and whose images `node` should download in the
     /// meantime.
     pub(crate) fn upcoming_services(&self, node: NodeId) -> impl Iterator<Item = &ServiceRecord> {

@@ -133,6 +133,10 @@ mod tests {
             stop_timeout_ms: None,
             started_ms: None,
             secrets_fingerprint: None,
+            turn: None,
+            has_passed_turn: None,
+            down_since_ms: None,
+            restart_cause: None,
         }
     }
 

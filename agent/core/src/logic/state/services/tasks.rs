@@ -27,7 +27,7 @@ use disco_model::{
         service_record::{LongRunning, Rollout, ServiceRecord},
         task::{
             HandOver, NextImage, ProcessExit, TaskHold, TaskNumber, TaskOrder, TaskRecord,
-            TaskReport, TaskState, WithheldFiles,
+            TaskReport, TaskState, WithheldFiles, turn::TurnStage,
         },
         task_note::TaskNote,
     },
@@ -116,7 +116,7 @@ impl State {
         // The spec of a removed service no longer exists. Its tasks only have to stop, and the node
         // has stored how to stop them.
         let spec = service.and_then(|service| service.specs.get(&task.version));
-        let wanted = task.should_run && spec.is_some();
+        let wanted = (task.should_run || self.is_way_back(task)) && spec.is_some();
         let spec = self.spec_for_order(task, spec.cloned().unwrap_or_default());
 
         // Describe the task's volumes.
@@ -188,6 +188,8 @@ impl State {
             earlier_image: rollback_spec.and_then(|spec| spec.container.as_ref()?.image.digest),
             node_labels: node.map(|node| node.labels.clone()).unwrap_or_default(),
             device_name: node.filter(|node| node.is_device()).map(|node| node.name.clone()),
+            turn: self.turn_order(task).map(Box::new),
+            keeps_inputs: self.keeps_inputs(task),
             spec: self.permitted_spec(name, spec),
         }
     }
@@ -197,11 +199,6 @@ impl State {
     /// is finished, because until then the node does not fetch the new image in advance.
     pub(crate) fn has_exclusive_folders(&self, spec: &ServiceSpec) -> bool {
         self.allows(levels::DEVICES) && spec.exclusive_folders().next().is_some()
-    }
-
-    /// `next_image` of each task on this node.
-    pub fn next_images_of(&self, node: NodeId) -> Vec<NextImage> {
-        self.tasks.on(node).filter_map(|task| self.next_image(task)).collect()
     }
 
     /// Returns those of a node's task reports that differ from what the state has recorded, trimmed
@@ -279,6 +276,8 @@ impl State {
             image: new.image.clone(),
             needs_newer_runner,
             files,
+            added: Vec::new(),
+            deadline_ms: None,
         })
     }
 
@@ -417,6 +416,11 @@ impl State {
         if report.is_long_running.is_some() && !self.all_members_support(levels::AUTO_RESTART) {
             report.is_long_running = None;
         }
+        if report.has_device_fields()
+            && !self.tasks.get(&report.number).is_some_and(|it| self.needs_turns(it.node))
+        {
+            (report.turn, report.down, report.stalled) = (None, None, None);
+        }
     }
 
     /// Creates a task for this `version` of the service `name` on `node`, as the leader has
@@ -464,22 +468,36 @@ impl State {
             }
         }
 
-        // Check whether other volumes are waiting to be merged into the task's volumes.
-        let has_pending_merges = self.merges_into(spec).next().is_some();
         let spec = spec.clone();
         if let Err(refused) = self.place_volumes(&spec, node) {
             return refused;
         }
+        // After a restart, the task takes over the files and host name of its predecessor.
+        let inherited = self.inherit(&name, node);
+        self.create_task(&name, version, node, inherited, joins);
+        CommandOutcome::Done
+    }
 
-        // Create the task. After a restart, it takes over the files and host name of its
-        // predecessor.
+    /// Adds the record of a task whose placement the caller has checked. The pair is the result of
+    /// `inherit`, and `joins` is the task whose network it shares.
+    pub(in crate::logic::state) fn create_task(
+        &mut self,
+        name: &str,
+        version: u64,
+        node: NodeId,
+        (predecessor, hostname_number): (Option<TaskNumber>, Option<u64>),
+        joins: Option<TaskNumber>,
+    ) -> TaskNumber {
+        let spec = &self.services[name].specs[&version];
+        // Check whether other volumes are waiting to be merged into the task's volumes.
+        let has_pending_merges = self.merges_into(spec).next().is_some();
+        let secrets_fingerprint =
+            self.secrets_fingerprint(name, spec, self.is_device(node).then_some(version));
         self.last_task += 1;
         let number = TaskNumber(self.last_task);
-        let (predecessor, hostname_number) = self.inherit(&name, node);
-        let secrets_fingerprint = self.secrets_fingerprint(&name, &spec);
         self.tasks.insert(TaskRecord {
             number,
-            service: name.clone(),
+            service: name.to_owned(),
             version,
             node,
             should_run: true,
@@ -496,11 +514,15 @@ impl State {
             address: None,
             shares_network_with: joins,
             has_pending_merges: has_pending_merges.then_some(true),
+            turn: None,
+            has_passed_turn: None,
+            down_since_ms: None,
+            restart_cause: None,
         });
         self.assign_task_address(number);
-        self.note_placement(&name, version, node);
-        self.note_task_for_last_passes(&name, version);
-        CommandOutcome::Done
+        self.note_placement(name, version, node);
+        self.note_task_for_last_passes(name, version);
+        number
     }
 
     /// Whether a new task of `service` may have this `version`. Normally, only the newest version
@@ -639,10 +661,11 @@ impl State {
         report: TaskReport,
         records_start_time: bool,
     ) -> Option<TaskChange> {
-        // A new process gets the current values of the secrets.
+        // A new process gets the current values of the secrets, unless its device keeps earlier ones.
         let task = self.tasks.get(&report.number)?;
         let has_other_secrets = report.pid != task.last_report.pid
             && task.secrets_fingerprint.is_some()
+            && !(task.has_run() && self.keeps_inputs(task))
             && !self.has_current_secrets(task);
 
         let task = self.tasks.get_mut(&report.number).filter(|task| task.node == node)?;
@@ -655,6 +678,14 @@ impl State {
                 // The task has a new process. Use the time of this log entry as its start time.
                 task.started_ms = Some(self.stamp_ms);
             }
+        }
+        // A new task that waits for its turn is as down as the former one.
+        let is_waiting =
+            task.last_report.turn.as_ref().is_some_and(|it| it.stage == TurnStage::Waiting);
+        if task.last_report.down.is_some() {
+            task.down_since_ms.get_or_insert(self.stamp_ms);
+        } else if !is_waiting {
+            task.down_since_ms = None;
         }
         // Remember that the task has reached the state `Running` at least once.
         task.started |= task.last_report.state == TaskState::Running;
@@ -707,6 +738,7 @@ impl State {
         self.record_imports(node, before, current);
         // Record which image has run on the volumes, because that can make a rollback unsafe.
         self.record_image_run(number, before);
+        self.note_device_version(number);
     }
 
     /// Updates a service's record with what one of its tasks has reported. Call it only for a task
@@ -870,7 +902,10 @@ fn truncate_report(report: &mut TaskReport) {
         report.listening = Some(ports.into_iter().take(LISTENING_PORTS_MAX).collect());
     }
     report.error = bounded(&report.error, EVENT_TEXT_BYTES_MAX);
-    for text in report.unhealthy.iter_mut().chain(&mut report.written_file) {
+    let of_turn = report.turn.iter_mut().flat_map(|turn| &mut turn.failure);
+    let texts =
+        [&mut report.unhealthy, &mut report.written_file, &mut report.down, &mut report.stalled];
+    for text in texts.into_iter().flatten().chain(of_turn) {
         *text = bounded(text, EVENT_TEXT_BYTES_MAX);
     }
     if let Some(imports) = &mut report.imports {

@@ -69,6 +69,9 @@ struct FolderUse {
     /// The last task that should use the path was refused, because some of its data is missing.
     #[n(3)]
     is_awaited: bool,
+    /// Those of `services` that have run with the folder, also before `disco down` (feature level 15).
+    #[n(4)]
+    has_run: Option<BTreeSet<String>>,
 }
 
 impl FolderUse {
@@ -127,6 +130,12 @@ impl State {
     /// Whether services mount the folder `path`, or did so until `disco down`.
     pub(in crate::logic) fn remembers_folder(&self, path: &str) -> bool {
         self.folder_uses().is_some_and(|uses| uses.by_path.contains_key(path))
+    }
+
+    /// Whether a task of `service` has run with the folder `path`, even if that task is gone.
+    pub(in crate::logic) fn has_run_with_folder(&self, service: &str, path: &str) -> bool {
+        let folder = self.folder_uses().and_then(|uses| uses.by_path.get(path));
+        folder.and_then(|it| it.has_run.as_ref()).is_some_and(|it| it.contains(service))
     }
 
     /// Returns the value of `TaskOrder::folders` for a task of `spec`.
@@ -226,6 +235,7 @@ impl State {
                 uses.last += 1;
                 folder.order.since = uses.last;
             }
+            folder.has_run.iter_mut().for_each(|it| it.retain(|name| services.contains(name)));
             folder.services = services;
             let has_files =
                 |node: &NodeId| self.content_at(*node, path).is_some_and(|it| it.has_files);
@@ -259,6 +269,8 @@ impl State {
             return;
         }
         let node = task.node;
+        let user =
+            (!is_awaited && self.allows(levels::LASTING_FOLDERS)).then(|| task.service.clone());
         // A node starts a task on a folder without files only if that is no loss.
         let is_emptied =
             |path: &str| !is_awaited && self.content_at(node, path).is_some_and(|it| !it.has_files);
@@ -276,6 +288,9 @@ impl State {
         for (path, is_emptied) in paths {
             let Some(folder) = uses.by_path.get_mut(&path) else { continue };
             folder.is_awaited = is_awaited;
+            if let Some(service) = &user {
+                folder.has_run.get_or_insert_default().insert(service.clone());
+            }
             if is_emptied {
                 folder.nodes.retain(|other| *other != node);
             }

@@ -9,7 +9,7 @@
 
 use crate::logic::{levels, state::State};
 use disco_model::{
-    base::per_node,
+    base::{ids::NodeId, per_node},
     projects::rollback::VolumeWriter,
     services::{
         migration::migration_name,
@@ -60,6 +60,26 @@ impl State {
         for volume in volumes {
             if let Some(history) = self.writers_mut(&volume) {
                 append_writer(history, &writer, previous_writer.as_ref());
+            }
+        }
+    }
+
+    /// Removes the image of the `failed` task from the history of its volumes, because its device has
+    /// returned to the task `former`, which works on that data.
+    pub(in crate::logic::state) fn forget_image_run(
+        &mut self,
+        failed: &TaskRecord,
+        former: TaskNumber,
+    ) {
+        let Some(spec) = self.spec_on_node_of(failed) else { return };
+        let image = spec.image_fingerprint();
+        if image == self.spec_of(&self.tasks[&former]).and_then(ServiceSpec::image_fingerprint) {
+            return;
+        }
+        let volumes = spec.writable_mounts().into_iter().filter(|name| per_node::is_per_node(name));
+        for volume in Vec::from_iter(volumes.map(str::to_owned)) {
+            if let Some(history) = self.writers_mut(&volume) {
+                history.retain(|it| it.service != failed.service || Some(it.image) != image);
             }
         }
     }
@@ -214,6 +234,20 @@ impl State {
 
 /// Not frozen: replaying the log never calls these methods.
 impl State {
+    /// Returns a volume on `node` that an image newer than that of `spec` has used.
+    pub(crate) fn volume_with_newer_data(
+        &self,
+        name: &str,
+        spec: &ServiceSpec,
+        node: NodeId,
+    ) -> Option<String> {
+        let spec = self.spec_on(spec, node);
+        let mut volumes = spec.stateful_mounts();
+        volumes
+            .find(|volume| self.first_newer_writer(name, &spec, volume).is_some())
+            .map(str::to_owned)
+    }
+
     /// Returns the newest backup from before an image newer than that of `old` first ran on the
     /// volume.
     pub(in crate::logic::state) fn backup_before_change(

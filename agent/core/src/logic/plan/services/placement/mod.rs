@@ -331,8 +331,8 @@ impl<'a> FreeCapacity<'a> {
             return;
         }
         if let Some(spec) = self.state.spec_of(task) {
-            capacity.tasks -= 1;
-            self.task_count -= 1;
+            capacity.tasks = capacity.tasks.saturating_sub(1);
+            self.task_count = self.task_count.saturating_sub(1);
             capacity.task_specs_bytes -= spec.order_size_bytes();
         }
         self.release_resources_of(task);
@@ -372,6 +372,23 @@ impl<'a> FreeCapacity<'a> {
                 let is_dropped = |port: &&PortSpec| new_ports.conflicts_with(port).next().is_none();
                 capacity.ports.remove(fixed_ports(old_spec).filter(is_dropped));
             }
+        }
+    }
+
+    /// Returns the capacity for a turn of the device `node`, which has only that node. The new tasks
+    /// take the places of the former ones within the limits on the number of tasks.
+    pub(super) fn for_turn(&self, node: NodeId) -> FreeCapacity<'a> {
+        let nodes = self.nodes.get(&node).map(|it| (node, NodeCapacity { tasks: 0, ..it.clone() }));
+        FreeCapacity {
+            state: self.state,
+            nodes: nodes.into_iter().collect(),
+            volume_nodes: self.volume_nodes.clone(),
+            folder_nodes: self.folder_nodes.clone(),
+            freed: self.freed.clone(),
+            sidecar_volume_nodes: self.sidecar_volume_nodes.clone(),
+            task_count: 0,
+            observed: self.observed,
+            measured_memory: self.measured_memory.clone(),
         }
     }
 

@@ -37,6 +37,9 @@ impl<'a> ServicePlan<'a> {
     ) {
         let mut capacity_after_moves = None;
         for task in tasks {
+            if self.try_leave_to_turn(task) {
+                continue;
+            }
             // A pinned task needs something on its node, such as a volume. So it never moves, and
             // it waits for a lost node to return.
             let pin_reason = reason_pinned_to_node(self.input.state, task);

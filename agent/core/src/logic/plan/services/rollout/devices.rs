@@ -2,8 +2,11 @@
 //!
 //! Devices take *turns*: one goes first, and after its success a tenth at a time. Each device
 //! succeeds or fails by itself. `state/devices/fleet.rs` says how far each one has got.
+//!
+//! `turns/` replaces the tasks of devices. This file gives them their first tasks, and replaces those
+//! of servers and of stopped services, step by step.
 
-use super::{PREDECESSOR_STILL_RUNS, ServicePlan, late_command};
+use super::{PREDECESSOR_STILL_RUNS, ServicePlan, late_command, turns::shuffled};
 use crate::logic::{
     plan::{
         PlanInput,
@@ -12,11 +15,12 @@ use crate::logic::{
     state::{Device, Fleet, Stage},
 };
 use disco_model::{
-    base::{codec, ids::NodeId},
+    base::ids::NodeId,
     command::Command,
     services::{
         service_record::{LateStep, Rollout, ServiceRecord},
         task::{HandOver, TaskRecord},
+        task_note::TaskNote,
     },
 };
 use std::collections::BTreeMap;
@@ -39,6 +43,7 @@ pub(super) fn must_resume(input: &PlanInput, service: &ServiceRecord, fleet: &Fl
         // no update.
         Rollout::Done => {
             let needs_update = |device: &Device| match device.stage {
+                Stage::Trying if device.task.is_some_and(|it| it.open_part().is_some()) => true,
                 Stage::Trying | Stage::Vacant => service.late_node(device.node.id).is_some(),
                 stage => stage == Stage::Due,
             };
@@ -57,8 +62,14 @@ pub(super) fn must_resume(input: &PlanInput, service: &ServiceRecord, fleet: &Fl
 }
 
 impl<'a> ServicePlan<'a> {
-    /// Plans the tasks of the service's devices, and decides how its update goes on.
-    pub(super) fn plan_devices(&mut self, fleet: &Fleet<'a>, capacity: &mut FreeCapacity<'a>) {
+    /// Plans the tasks of the service's devices, and decides how its update goes on. `obstacles` has
+    /// the devices that cannot begin their turns.
+    pub(super) fn plan_devices(
+        &mut self,
+        fleet: &Fleet<'a>,
+        mut obstacles: Obstacles,
+        capacity: &mut FreeCapacity<'a>,
+    ) {
         let state = self.input.state;
         let service = self.service;
         let missing_secret = state.missing_secret(&service.name, service.spec());
@@ -67,7 +78,7 @@ impl<'a> ServicePlan<'a> {
         self.wait_reasons.extend(missing_secret);
 
         self.stop_superfluous_tasks(fleet);
-        let obstacles = self.provide_tasks(fleet, is_waiting, capacity);
+        self.provide_tasks(fleet, is_waiting, &mut obstacles, capacity);
         self.target_version = service.version;
         if may_update {
             self.give_turns(fleet);
@@ -90,15 +101,14 @@ impl<'a> ServicePlan<'a> {
         let wanted = state.tasks_of(&service.name).filter(|task| task.should_run);
         for task in wanted.filter(|task| state.is_present(task.node)) {
             let node = &state.nodes[&task.node];
-            let is_superfluous = match fleet.devices.binary_search_by_key(&node.id, |it| it.node.id)
-            {
-                Ok(index) => {
-                    let Device { stage, task: current, .. } = fleet.devices[index];
+            let is_superfluous = match fleet.device(node.id) {
+                Some(&Device { stage, task: current, .. }) => {
                     stage == Stage::Updated
+                        && !state.is_in_open_turn(task)
                         && current.is_some_and(|it| it.number != task.number && it.is_up())
                 }
                 // `update.only` takes no task away.
-                Err(_) => {
+                None => {
                     !state.takes_tasks(node) || !state.may_run(node, &service.name, service.spec())
                 }
             };
@@ -114,19 +124,24 @@ impl<'a> ServicePlan<'a> {
         &mut self,
         fleet: &Fleet<'a>,
         is_waiting: bool,
+        obstacles: &mut Obstacles,
         capacity: &mut FreeCapacity<'a>,
-    ) -> Obstacles {
+    ) {
         let PlanInput { state, now, .. } = *self.input;
         let service = self.service;
         let may_replace = service.rollout == Rollout::InProgress && !is_waiting;
-        let mut obstacles = Obstacles::new();
         let mut attempts = Vec::new();
         for device in fleet.present().filter(|device| device.task.is_none()) {
             let tasks = || state.tasks_on(service, device.node.id);
             let old_task = tasks().find(|task| task.should_run);
             let needs_task = match old_task {
-                Some(_) => device.stage == Stage::Trying && may_replace,
-                None => !matches!(device.stage, Stage::Waiting { .. }),
+                Some(_) => {
+                    device.stage == Stage::Trying && may_replace && !self.takes_turns(device)
+                }
+                None => {
+                    !matches!(device.stage, Stage::Waiting { .. })
+                        && !state.is_added_in_turn(service, device.node)
+                }
             };
             if needs_task && tasks().any(|task| !task.should_run && state.is_alive(task)) {
                 obstacles.insert(device.node.id, PREDECESSOR_STILL_RUNS.into());
@@ -147,8 +162,7 @@ impl<'a> ServicePlan<'a> {
                 self.tasks_to_replace.push(old_task);
                 self.replace_on_same_node(old_task, capacity);
             } else if let Some(version) = self.version_for_vacancy(fleet, device, is_waiting) {
-                self.target_version = version;
-                self.place(capacity, Some(device.node.id));
+                self.place_first_task(device, version, capacity);
             } else {
                 let spec = &service.specs[&device.version];
                 self.wait_reasons.extend(state.missing_secret(&service.name, spec));
@@ -158,7 +172,32 @@ impl<'a> ServicePlan<'a> {
         }
         self.wait_reasons.extend(obstacles.values().take(NAMED_MAX).cloned());
         self.wait_reasons.dedup();
-        obstacles
+    }
+
+    fn takes_turns(&self, device: &Device) -> bool {
+        self.input.state.is_updated_in_turns(self.service, device.node)
+    }
+
+    /// Places a task with `version` on a `device` that has none. An earlier version must not start on
+    /// data that a newer image has used, as in a volume that was restored from another device.
+    fn place_first_task(&mut self, device: &Device, version: u64, capacity: &mut FreeCapacity<'a>) {
+        let (state, service, node) = (self.input.state, self.service, device.node);
+        let is_return =
+            device.stage == Stage::Failed || service.spec().update.written_rollback == Some(true);
+        if version != service.version
+            && !is_return
+            && state.needs_turns(node.id)
+            && let Some(volume) =
+                state.volume_with_newer_data(&service.name, &service.specs[&version], node.id)
+        {
+            return self.wait_reasons.push(format!(
+                "a newer image has used the volume {volume}, so the version that is meant for {} does \
+                 not start on it; let the device have the newest version, or restore an earlier backup",
+                node.name
+            ));
+        }
+        self.target_version = version;
+        self.place(capacity, Some(node.id));
     }
 
     /// Returns the version for a device without a task. While the newest version has failed or must
@@ -201,21 +240,29 @@ impl<'a> ServicePlan<'a> {
         fallback.or((!is_waiting).then_some(service.version))
     }
 
-    /// Gives the free turns to devices that have the new image, so that a slow line holds up
-    /// nobody.
+    /// Gives the free turns to nodes that are updated step by step and have the new image, so that a
+    /// slow line holds up nobody. A server does not go before the first device.
     fn give_turns(&mut self, fleet: &Fleet<'a>) {
         let service = self.service;
         let mut turns = Vec::new();
         for (tally, is_newest) in [(fleet.newest, true), (fleet.former, false)] {
-            let due = fleet.present().filter(|device| {
+            let group =
+                || fleet.present().filter(|it| (it.version == service.version) == is_newest);
+            let may_go_first = |it: &Device| self.takes_turns(it) && it.has_work();
+            if tally.proven == 0 && group().any(may_go_first) {
+                continue;
+            }
+            let due = group().filter(|device| {
                 device.stage == Stage::Due
-                    && (device.version == service.version) == is_newest
+                    && !self.takes_turns(device)
                     && self.task_without_next_image(device).is_none()
             });
             // Each version has another order, so that one broken device cannot fail them all.
             let mut due: Vec<NodeId> = due.map(|device| device.node.id).collect();
             due.sort_by_cached_key(|node| shuffled(*node, service.version));
-            turns.extend(due.into_iter().take(tally.free_turns(self.max_parallel_replacements())));
+            turns.extend(
+                due.into_iter().take(tally.free_turns(self.max_parallel_replacements(), false)),
+            );
         }
         if !turns.is_empty() {
             self.commands.push(late_command(service, LateStep::Turn(turns)));
@@ -276,6 +323,19 @@ impl<'a> ServicePlan<'a> {
         let node = device.node;
         let obstacle = obstacles.get(&node.id);
         let old_task = match device.stage {
+            // The device judges its turn, and a download that fails is no failure of the version.
+            Stage::Trying if device.task.is_some_and(|it| it.open_part().is_some()) => return None,
+            Stage::Trying
+                if self.takes_turns(device)
+                    && obstacle.is_none()
+                    && device.task.is_none_or(is_downloading) =>
+            {
+                return None;
+            }
+            Stage::Due if self.takes_turns(device) => {
+                obstacle.filter(|_| fleet.newest.trying == 0)?;
+                None
+            }
             Stage::Trying => None,
             Stage::Vacant if obstacle.is_some() => None,
             Stage::Due if fleet.newest.trying == 0 => Some(self.task_without_next_image(device)?),
@@ -322,10 +382,8 @@ impl<'a> ServicePlan<'a> {
     }
 }
 
-/// Returns the place of `node` in the order of the update to `version`.
-fn shuffled(node: NodeId, version: u64) -> u64 {
-    let hash = codec::fingerprint(&(node.0 ^ version.rotate_left(32)).to_le_bytes());
-    (hash ^ (hash >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9)
+fn is_downloading(task: &TaskRecord) -> bool {
+    task.last_report.note == Some(TaskNote::ImageNotFetched)
 }
 
 /// Tells the user which devices have halted the update, and how to go on without them.

@@ -12,6 +12,7 @@ mod memory;
 mod outcome;
 mod replica_count;
 mod stop_first;
+pub(super) mod turns;
 
 use self::absent_nodes::AbsentTask;
 use super::{
@@ -97,9 +98,16 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
     // Rebalance one task in the cluster at a time, and only while no task is starting or stopping.
     let mut may_rebalance = !is_any_task_starting_or_stopping(input);
 
+    let fleets = turns::fleets(&assessor, input);
+    let mut turns = turns::plan(input, &assessor, &fleets, &capacity);
+    decisions.extend(turns.commands.into_iter().map(Decision::Propose));
+
     for service in input.state.services.values() {
         if decisions.len() >= decisions_max {
             break;
+        }
+        if turns.changed.contains(service.name.as_str()) {
+            continue;
         }
         // A one-off service runs a single command, as for `disco run`. It needs the steps below
         // only when its task is ready to be placed.
@@ -116,8 +124,8 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
             continue;
         }
 
-        let fleet = assessor.fleet(service);
-        if let Some(command) = absent_nodes::resume_command(input, service, fleet.as_ref()) {
+        let fleet = fleets.get(service.name.as_str());
+        if let Some(command) = absent_nodes::resume_command(input, service, fleet) {
             decisions.push(Decision::Propose(command));
             continue;
         }
@@ -131,9 +139,11 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> UnplacedRe
         }
         // An update may have to wait for other services, or run a database migration first.
         plan.plan_dependencies_and_migration();
-        if let Some(fleet) = &fleet {
-            plan.plan_devices(fleet, &mut capacity);
+        let obstacles = turns.obstacles.remove(service.name.as_str()).unwrap_or_default();
+        if let Some(fleet) = fleet {
+            plan.plan_devices(fleet, obstacles, &mut capacity);
         } else {
+            plan.wait_reasons.extend(obstacles.into_values().take(1));
             plan.plan_replicas(&mut capacity);
             if may_rebalance && plan.try_rebalance(&mut capacity) {
                 may_rebalance = false;
@@ -290,8 +300,10 @@ fn cleanup_command(input: &PlanInput, task: &TaskRecord) -> Option<Command> {
     };
 
     if !task.should_run {
-        // A stopped task is kept as long as its replacement has yet to take over its files.
-        let is_gone = !state.is_kept_for_successor(task) && task.last_report.state.ended();
+        // A stopped task is kept as long as its replacement has yet to take over its files, or
+        // its device may return to it.
+        let is_kept = state.is_kept_for_successor(task) || state.is_way_back(task);
+        let is_gone = !is_kept && task.last_report.state.ended();
         return is_gone.then_some(Command::TaskForget(task.number));
     }
 
@@ -384,8 +396,15 @@ fn completed_version_to_revive(
 
 /// Returns whether the service's old tasks must stop before their replacements start.
 fn must_stop_first(state: &State, service: &ServiceRecord) -> bool {
-    let spec = service.spec();
+    // The new container may inherit files from the old container's file system: all of them in a
+    // restart, or those at a path where the update adds a volume. The old task is then marked as
+    // "kept for its successor", and must stop before the files can be handed over.
+    needs_stop_first(state, service, service.spec())
+        || state.tasks_of(&service.name).any(|task| state.is_kept_for_successor(task))
+}
 
+/// Returns whether a task of `service` with this `spec` must not start beside the one that it replaces.
+fn needs_stop_first(state: &State, service: &ServiceRecord, spec: &ServiceSpec) -> bool {
     // The options ask for it, or the leader has switched this update to that order because the
     // nodes lack the memory to run old and new tasks together.
     if !spec.update.start_first || service.stops_first_for_memory() {
@@ -404,14 +423,7 @@ fn must_stop_first(state: &State, service: &ServiceRecord) -> bool {
     }
 
     // A global service has its data on the very node on which the new task starts.
-    if (!may_share_data && spec.has_per_node_volumes()) || state.has_exclusive_folders(spec) {
-        return true;
-    }
-
-    // The new container may inherit files from the old container's file system: all of them in a
-    // restart, or those at a path where the update adds a volume. The old task is then marked as
-    // "kept for its successor", and must stop before the files can be handed over.
-    state.tasks_of(&service.name).any(|task| state.is_kept_for_successor(task))
+    (!may_share_data && spec.has_per_node_volumes()) || state.has_exclusive_folders(spec)
 }
 
 impl PlanInput<'_> {
@@ -433,12 +445,14 @@ struct ServicePlan<'a> {
     /// The tasks that have an old version or must move. They run until they are replaced.
     tasks_to_replace: Vec<&'a TaskRecord>,
     absent_tasks: Vec<AbsentTask<'a>>,
+    /// For a service with a number of replicas: the tasks that their devices replace in turns.
+    tasks_in_turns: Vec<&'a TaskRecord>,
     /// For a service that runs on every node: the available nodes on which its update has failed.
     failed_nodes: Vec<NodeId>,
     commands: Vec<Command>,
     /// Messages that tell the user why replicas cannot be placed or replaced now.
     wait_reasons: Vec<String>,
-    /// The number of replicas, without those on absent nodes and in `failed_nodes`.
+    /// The number of replicas, without those on absent nodes, in turns, and in `failed_nodes`.
     desired: usize,
     start_first: bool,
     /// The stopped tasks that must end before their successors are placed.
@@ -486,6 +500,7 @@ impl<'a> ServicePlan<'a> {
             tasks_to_keep: vec![],
             tasks_to_replace: vec![],
             absent_tasks: vec![],
+            tasks_in_turns: vec![],
             failed_nodes: vec![],
             commands: vec![],
             wait_reasons: vec![],

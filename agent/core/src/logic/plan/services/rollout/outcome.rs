@@ -89,6 +89,7 @@ impl<'a> ServicePlan<'a> {
         let backup_failure = service.backups_before_update().required_backup_failure();
         let failure = match backup_failure.or_else(|| migrations::failure(self.input, service)) {
             Some(reason) => Some((reason, None)),
+            None if self.follow_turns() => return,
             None => self.failure(),
         };
         match failure {
@@ -124,6 +125,7 @@ impl<'a> ServicePlan<'a> {
         // listen on the published ports on which it listened before.
         let has_finished_or_listens = || self.assessor.does_its_work(service);
         self.tasks_to_replace.is_empty()
+            && self.tasks_in_turns.is_empty()
             && has_right_count
             && self.tasks_to_keep.iter().all(|task| task.is_up() && task.version == service.version)
             && service.migration.is_none()

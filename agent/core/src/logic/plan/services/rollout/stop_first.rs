@@ -2,12 +2,15 @@
 //! A task is *up* if it is running and healthy, has finished successfully, or is paused.
 
 use super::{ANY_NODE, ServicePlan};
-use crate::logic::{plan::services::placement::FreeCapacity, state::TurnBackup};
+use crate::logic::{
+    plan::{PlanInput, services::placement::FreeCapacity},
+    state::{Assessor, TurnBackup},
+};
 use disco_model::{
     base::{ids::NodeId, limits::DEVICE_BACKUP_WAIT_MS},
     cluster::node::NodeState,
     command::Command,
-    services::task::TaskRecord,
+    services::{service_record::ServiceRecord, task::TaskRecord},
     volumes::volume::VolumeChange,
 };
 
@@ -129,30 +132,18 @@ impl<'a> ServicePlan<'a> {
         node: NodeId,
         old_task: Option<&TaskRecord>,
     ) -> bool {
-        let (input, service, version) = (self.input, self.service, self.target_version);
-        // A node that returns to an older version after a failure must not wait.
-        if version != service.version {
-            return false;
-        }
-        // The wait counts towards the update's deadline, so it must not use that up.
-        let limit_ms = DEVICE_BACKUP_WAIT_MS.min(self.assessor.deadline_ms(service) / 2);
-        let mut must_wait = false;
-        for (name, backup) in input.state.backups_in_turn(service, version, node, old_task) {
-            if let TurnBackup::Running(since_ms) = backup
-                && input.waited_ms(since_ms) >= limit_ms
-            {
-                continue;
-            }
-            if !std::mem::replace(&mut must_wait, true) {
-                self.wait_reasons.push(format!("volume {name} is being backed up first"));
-            }
-            if matches!(backup, TurnBackup::Needed) {
-                let change =
-                    VolumeChange::BackUpInTurn { name, service: service.name.clone(), version };
-                self.commands.push(Command::Volume(change));
-            }
-        }
-        must_wait
+        let (service, version) = (self.service, self.target_version);
+        let reason = backups_in_turn(
+            self.input,
+            self.assessor,
+            service,
+            version,
+            node,
+            old_task,
+            &mut self.commands,
+        );
+        self.wait_reasons.extend(reason.clone());
+        reason.is_some()
     }
 
     /// Records in `self.wait_reasons` the `reason` why an old task is not being replaced now. On a
@@ -170,4 +161,38 @@ impl<'a> ServicePlan<'a> {
             None => {}
         }
     }
+}
+
+/// Returns a message if `node` must wait for the backups of its own volumes before it gets `version` of
+/// `service`, and adds the requests for these backups to `commands`.
+pub(super) fn backups_in_turn(
+    input: &PlanInput,
+    assessor: &Assessor,
+    service: &ServiceRecord,
+    version: u64,
+    node: NodeId,
+    old_task: Option<&TaskRecord>,
+    commands: &mut Vec<Command>,
+) -> Option<String> {
+    // A node that returns to an older version after a failure must not wait.
+    if version != service.version {
+        return None;
+    }
+    // The wait counts towards the update's deadline, so it must not use that up.
+    let limit_ms = DEVICE_BACKUP_WAIT_MS.min(assessor.deadline_ms(service) / 2);
+    let mut reason = None;
+    for (name, backup) in input.state.backups_in_turn(service, version, node, old_task) {
+        if let TurnBackup::Running(since_ms) = backup
+            && input.waited_ms(since_ms) >= limit_ms
+        {
+            continue;
+        }
+        reason.get_or_insert_with(|| format!("volume {name} is being backed up first"));
+        if matches!(backup, TurnBackup::Needed) {
+            let change =
+                VolumeChange::BackUpInTurn { name, service: service.name.clone(), version };
+            commands.push(Command::Volume(change));
+        }
+    }
+    reason
 }

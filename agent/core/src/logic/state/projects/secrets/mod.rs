@@ -4,6 +4,7 @@
 //! A secret from a Compose file may contain variables, like `postgres://app:${PASSWORD}@db`. If a
 //! user then sets a secret named `PASSWORD`, it *overrides* that variable.
 
+mod former_values;
 mod removal;
 mod updates;
 mod usage;
@@ -50,6 +51,10 @@ pub struct SecretRecord {
     /// 10).
     #[n(6)]
     pub retained_for_volumes: Option<BTreeSet<String>>,
+    /// What deploys have replaced with this value, for the devices that run earlier versions. A value
+    /// that a user sets has none, and so reaches all versions (feature level 15).
+    #[n(7)]
+    pub former: Option<former_values::FormerValues>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -365,6 +370,7 @@ impl State {
             stored.set_by = record.set_by;
             stored.composition = record.composition;
             stored.override_set_ms = record.override_set_ms;
+            stored.former = record.former;
             return false;
         }
         secrets.insert(key, record);

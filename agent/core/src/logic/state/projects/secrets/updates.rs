@@ -292,6 +292,7 @@ impl State {
             }
             self.set_migration_for_secret(&service, migration);
         }
+        self.compare_values_on_devices(project, names);
     }
 
     /// Returns the running tasks of the service `name` that have the current values of their
@@ -304,6 +305,7 @@ impl State {
                 && self.spec_of(task) == Some(service.spec())
                 && task.files_for_successor.is_none()
                 && !service.is_catching_up()
+                && !self.needs_turns(task.node)
         };
         let running = self
             .tasks_of(name)
@@ -313,16 +315,20 @@ impl State {
     }
 
     /// Whether the task is known to have started with the values that its secrets have now.
-    pub(in crate::logic::state) fn has_current_secrets(&self, task: &TaskRecord) -> bool {
-        let current = self.spec_of(task).and_then(|it| self.secrets_fingerprint(&task.service, it));
+    pub(crate) fn has_current_secrets(&self, task: &TaskRecord) -> bool {
+        let version = self.is_device(task.node).then_some(task.version);
+        let current =
+            self.spec_of(task).and_then(|it| self.secrets_fingerprint(&task.service, it, version));
         current.is_some() && task.secrets_fingerprint == current
     }
 
     /// Returns `TaskRecord::secrets_fingerprint` for a task of `service` that starts now with `spec`.
-    pub(in crate::logic::state) fn secrets_fingerprint(
+    /// On a device, it gets the values of its `version`.
+    pub(crate) fn secrets_fingerprint(
         &self,
         service: &str,
         spec: &ServiceSpec,
+        version: Option<u64>,
     ) -> Option<u64> {
         if !self.allows(levels::SECRET_MIGRATIONS) {
             return None;
@@ -331,6 +337,7 @@ impl State {
         let mut values = Vec::new();
         for name in spec.secrets() {
             let secret = self.secret(&project, name)?;
+            let secret = version.map_or(secret, |version| secret.for_version(service, version));
             values.push(match secret.composition.as_deref() {
                 None => fingerprint(&secret.sealed),
                 composition => self.effective_fingerprint(&project, composition).0,

@@ -129,10 +129,9 @@ impl State {
         tasks: &[TaskOrder],
         images: &[NextImage],
     ) -> impl Iterator<Item = (&SecretName, &SecretRecord)> {
-        let gets_logins = !self.is_device(node);
         let wanted = tasks.iter().filter(|task| task.should_run);
-        let of_tasks = wanted.flat_map(move |task| self.secrets_of_task(task, gets_logins));
-        let images = if gets_logins { images } else { &[] };
+        let of_tasks = wanted.flat_map(move |task| self.secrets_of_task(task, node));
+        let images = if self.is_device(node) { &[] } else { images };
         let registry_logins = images.iter().filter_map(|upcoming| {
             let secrets = self.secrets.as_ref()?;
             let project = ProjectName::from_full_name(&self.tasks.get(&upcoming.task)?.service);
@@ -141,22 +140,26 @@ impl State {
         of_tasks.chain(registry_logins)
     }
 
-    /// Returns the secrets that the task's spec refers to. `with_login` adds the login for its
-    /// image's registry.
-    fn secrets_of_task(
-        &self,
+    /// Returns the secrets that the task's spec refers to. A server also gets the login for its
+    /// image's registry, and a device gets the values of the task's version.
+    pub(crate) fn secrets_of_task<'a>(
+        &'a self,
         task: &TaskOrder,
-        with_login: bool,
-    ) -> Vec<(&SecretName, &SecretRecord)> {
+        node: NodeId,
+    ) -> Vec<(&'a SecretName, &'a SecretRecord)> {
         let Some(secrets) = &self.secrets else { return Vec::new() };
         let project = ProjectName::from_full_name(&task.service);
-        let container = if with_login { task.spec.container.as_ref() } else { None };
+        let is_device = self.is_device(node);
+        let container = if is_device { None } else { task.spec.container.as_ref() };
         let login = container
             .and_then(|container| secret::login(secrets, &project, container.image.registry()));
         let referenced = task
             .spec
             .secrets()
             .filter_map(|name| secrets.get_key_value(&SecretName::new(project.clone(), name)));
-        referenced.chain(login).collect()
+        let of_version = |(name, record): (_, &'a SecretRecord)| {
+            (name, if is_device { record.for_version(&task.service, task.version) } else { record })
+        };
+        referenced.map(of_version).chain(login).collect()
     }
 }

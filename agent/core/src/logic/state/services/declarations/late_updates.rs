@@ -53,7 +53,9 @@ impl State {
     /// reports.
     pub(crate) fn updated_nodes(&self, service: &ServiceRecord) -> BTreeSet<NodeId> {
         let wanted = self.tasks_of(&service.name).filter(|task| task.should_run);
-        let updated = wanted.filter(|task| !self.is_outdated(service, task) && task.is_up());
+        let updated = wanted.filter(|task| {
+            !self.is_outdated(service, task) && task.is_up() && task.open_part().is_none()
+        });
         updated.map(|task| task.node).collect()
     }
 
@@ -208,6 +210,11 @@ impl State {
         let failed_tasks: Vec<_> = tasks().filter(gives_way).map(|task| task.number).collect();
         let goes_on = self.is_fleet(service) || (runs_on_every_node && self.is_proven(service));
 
+        let old_version = self.version_to_return_to(service, node);
+
+        if self.needs_turns(node) && !failed_tasks.is_empty() {
+            self.set_device_version(name, node, old_version);
+        }
         for number in failed_tasks {
             self.mark_task_unwanted(number);
         }

@@ -334,6 +334,7 @@ impl State {
             long_running: None,
             late_update: None,
             former: None,
+            on_devices: None,
         };
         self.services.insert(name.to_owned(), record);
         self.assign_user_ids();
@@ -514,8 +515,13 @@ impl State {
             ignores_lease: self.has_early_lease(new_spec),
         };
         let Some(service) = self.services.get(name) else { return };
+        let with_former_values = self.versions_with_former_values(name);
 
         for task in self.tasks.values_mut().filter(|task| task.service == name && task.should_run) {
+            let is_on_device = self.nodes.get(&task.node).is_some_and(NodeRecord::is_device);
+            if is_on_device && with_former_values.contains(&task.version) {
+                continue;
+            }
             // `restart_version` is the last version that forces all older tasks to be replaced.
             let is_due_for_restart =
                 service.restart_version.is_some_and(|restart| task.version < restart);
@@ -526,8 +532,10 @@ impl State {
 
             // A task that has used up its retries, or last found its data missing, would fail the
             // new version at once on that old evidence. So it is replaced.
-            let must_be_replaced =
-                retries_failed_tasks && (is_out_of_tries(task) || task.last_report.lacks_data());
+            // A device's task that is down is no evidence, and `disco up` tries it again.
+            let must_be_replaced = retries_failed_tasks
+                && task.down_since_ms.is_none()
+                && (is_out_of_tries(task) || task.last_report.lacks_data());
             if !must_be_replaced {
                 task.version = new_version;
             } else if task.has_run() || task.inherits_files_from.is_some() {
@@ -539,8 +547,8 @@ impl State {
     }
 
     /// Drops the specs that are no longer needed. Keeps only the newest spec, the specs of existing
-    /// tasks and late nodes, the spec that was rolled out last, the former spec of devices, and the
-    /// target of a rollback.
+    /// tasks and late nodes, the spec that was rolled out last, the former spec of devices and the
+    /// newer ones that they have had, and the target of a rollback.
     pub(super) fn drop_unused_specs(&mut self, name: &str) {
         let mut needed: BTreeSet<u64> = self.tasks_of(name).map(|task| task.version).collect();
         let Some(service) = self.services.get_mut(name) else { return };
@@ -548,12 +556,17 @@ impl State {
         needed.extend(service.last_completed);
         needed.extend(service.late_nodes().filter_map(|(_, node)| node.old_version));
         needed.extend(service.rollback_target());
-        needed.extend(service.former.as_ref().map(|former| former.version));
+        let former = service.former.as_ref().map(|former| former.version);
+        needed.extend(former);
+        needed.extend(
+            service.on_devices.iter().flat_map(BTreeMap::values).filter(|it| Some(**it) > former),
+        );
         service.specs.retain(|version, _| needed.contains(version));
         service.device_versions.take_if(|versions| {
             versions.retain(|version| needed.contains(version));
             versions.is_empty()
         });
+        self.drop_unused_values(name);
     }
 
     /// Adds and removes links of a service, for `disco link add` and `disco link rm`. `changes`
@@ -640,7 +653,7 @@ fn clear_failures_of_previous_update(service: &mut ServiceRecord, new_spec: &Ser
 
     // The late nodes on which the outgoing version has failed get another try.
     for node in service.late_update.iter_mut().flat_map(|late| late.nodes.values_mut()) {
-        (node.failure, node.turn_ms) = (None, None);
+        node.forget_attempts();
     }
 
     // A user's script can reject a spec. That spec gets another chance if it is set again.

@@ -195,8 +195,15 @@ impl State {
             return CommandOutcome::refused("invalid", text);
         }
 
-        // Only a device starts an outdated task again. Elsewhere the update replaces it.
         let text = format!("restart on {}", record.name);
+        self.event("service.updated", name, &text);
+        let (service, record) = (&self.services[name], &self.nodes[&node]);
+        if self.needs_turns(node) && !self.is_too_old_for_turns(record) {
+            self.request_restart_in_turn(name, node);
+            return CommandOutcome::Done;
+        }
+
+        // Only a device starts an outdated task again. Elsewhere the update replaces it.
         let only_version = (!self.is_fleet(service)).then_some(service.version);
         let has_started_task = tasks.iter().any(|(_, _, has_started)| *has_started);
         for (number, version, has_started) in tasks {
@@ -207,7 +214,6 @@ impl State {
             }
             self.mark_task_unwanted(number);
         }
-        self.event("service.updated", name, &text);
         CommandOutcome::Done
     }
 

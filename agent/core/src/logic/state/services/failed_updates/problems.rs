@@ -5,12 +5,16 @@
 
 use crate::logic::state::State;
 use disco_model::{
+    cluster::node::NodeRecord,
     problem::Problem,
     projects::{
         project::ProjectName,
         rollback::{FailedVersion, UpdateOrigin},
     },
-    services::service_record::{Rollout, ServiceRecord},
+    services::{
+        service_record::{Rollout, ServiceRecord},
+        task::turn::Excuse,
+    },
     volumes::{copies::BackupRef, update_copy::UpdateBackup},
 };
 
@@ -37,10 +41,16 @@ impl State {
         let going_on =
             self.services.values().filter(|it| !matches!(it.rollout, Rollout::Stopped(_)));
         let on_nodes = going_on.flat_map(|service| {
-            self.failed_nodes(service).into_iter().map(|(node, why)| Problem::UpdateFailedOnNode {
-                service: service.name.clone(),
-                node: node.name.clone(),
-                why: why.into(),
+            // The service that has failed a device's turn has the problem, and names the others.
+            let is_to_blame = |(node, _): &(&NodeRecord, &str)| {
+                service.late_node(node.id).is_none_or(|it| it.excuse != Some(Excuse::OtherService))
+            };
+            self.failed_nodes(service).into_iter().filter(is_to_blame).map(|(node, why)| {
+                Problem::UpdateFailedOnNode {
+                    service: service.name.clone(),
+                    node: node.name.clone(),
+                    why: why.into(),
+                }
             })
         });
         versions.chain(rolled_back).chain(waiting).chain(on_nodes)

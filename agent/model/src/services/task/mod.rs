@@ -1,5 +1,8 @@
 //! Tasks: a task is one replica of a service, on one node.
 
+pub mod turn;
+
+use self::turn::{RestartCause, TurnOrder, TurnPart, TurnProgress};
 use super::{
     container::Image,
     health::{Baseline, BaselineRequest, HealthLimits, ResponseWatch},
@@ -91,6 +94,19 @@ pub struct TaskRecord {
     /// it has none, or they have differed (feature level 14).
     #[n(24)]
     pub secrets_fingerprint: Option<u64>,
+    /// The task's part in its device's turn, for as long as the device keeps the way back (feature
+    /// level 15).
+    #[n(25)]
+    pub turn: Option<Box<TurnPart>>,
+    /// Set once the task's turn has worked (feature level 15).
+    #[n(26)]
+    pub has_passed_turn: Option<bool>,
+    /// Since when the task's device has reported it as down (feature level 15).
+    #[n(27)]
+    pub down_since_ms: Option<u64>,
+    /// Set while the task waits for a turn that only restarts it (feature level 15).
+    #[n(28)]
+    pub restart_cause: Option<RestartCause>,
 }
 
 /// Which files of a container its successor gets.
@@ -182,6 +198,11 @@ impl TaskRecord {
 }
 
 impl TaskRecord {
+    /// Returns the task's part in a turn whose outcome the leader does not know yet.
+    pub fn open_part(&self) -> Option<&TurnPart> {
+        if self.should_run && self.has_passed_turn.is_none() { self.turn.as_deref() } else { None }
+    }
+
     /// Why the task does not run, or is not healthy.
     pub fn problem(&self) -> Option<&str> {
         let error = Some(self.last_report.error.as_str()).filter(|error| !error.is_empty());
@@ -369,6 +390,14 @@ pub struct TaskOrder {
     /// The name that the cluster has given a device, which may differ from its configured name.
     #[n(73)]
     pub device_name: Option<String>,
+    /// Set for a new task of a device's turn.
+    #[n(81)]
+    pub turn: Option<Box<TurnOrder>>,
+    /// The task is due to be replaced, or is a way back. So its device keeps the secrets' values and
+    /// the uploads that earlier orders have given it.
+    #[n(82)]
+    #[cbor(default)]
+    pub keeps_inputs: bool,
 }
 
 /// The declared TCP ports that a task must listen on: all of them, or any of them.
@@ -420,6 +449,13 @@ pub struct NextImage {
     #[n(4)]
     #[cbor(default)]
     pub files: Vec<Image>,
+    /// On a device: the images of the services that the same turn adds.
+    #[n(5)]
+    #[cbor(default)]
+    pub added: Vec<Image>,
+    /// On a device: after this time without progress, the download counts as stalled.
+    #[n(6)]
+    pub deadline_ms: Option<u64>,
 }
 
 /// What happens to a task while fewer than `min_nodes` nodes are alive.
@@ -498,6 +534,15 @@ pub struct NodeOrders {
     /// Never stored.
     #[n(20)]
     pub report_again_ms: Option<u64>,
+    /// On a device: all secrets of each task that must not get the values in `secrets`. They are
+    /// encrypted on the disk too.
+    #[n(41)]
+    #[cbor(default)]
+    pub task_secrets: BTreeMap<TaskNumber, NodeSecrets>,
+    /// How far the device has got with each new task of its turns. Only the device fills this in.
+    #[n(42)]
+    #[cbor(default)]
+    pub turns: BTreeMap<TaskNumber, TurnProgress>,
 }
 
 /// The edition of `links` and `ingress` in a leader's orders. These tables grow with the cluster,
