@@ -126,11 +126,9 @@ pub fn play_in(world: &mut World) {
 fn an_agent_is_away(world: &mut World) {
     // Skip this ending if there is a surplus machine. At this point, a surplus machine can only be
     // the leader's own, and the cluster would terminate it after a change of leader.
-    if world
-        .leader()
-        .and_then(|leader| world.replica(leader))
-        .is_none_or(|r| r.state().nodes.len() != world.workload.target as usize)
-    {
+    if world.leader().and_then(|leader| world.replica(leader)).is_none_or(|r| {
+        r.state().nodes.servers_and_devices().len() != world.workload.target as usize
+    }) {
         return;
     }
     let up: Vec<usize> = world.hosts().into_iter().filter(|host| world.is_up(*host)).collect();
@@ -157,7 +155,7 @@ fn a_node_comes(world: &mut World) {
     let has_several = |name: &&String| {
         state
             .nodes
-            .keys()
+            .ids_of_servers_and_devices()
             .any(|node| state.tasks_of(name).filter(|task| task.node == *node).count() > 1)
     };
     let moving = state.services.keys().filter(has_several).cloned().collect();
@@ -193,7 +191,7 @@ fn too_few_nodes(world: &mut World, below: BelowMin) {
     let nodes = world
         .leader()
         .and_then(|leader| world.replica(leader))
-        .map_or(0, |replica| replica.state().nodes.len());
+        .map_or(0, |replica| replica.state().nodes.servers_and_devices().len());
     world
         .workload
         .admin

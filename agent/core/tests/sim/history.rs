@@ -254,7 +254,9 @@ impl World {
                 state.desired_nodes
             ));
         }
-        if let Some(node) = state.nodes.values().find(|node| node.state != NodeState::Ready) {
+        if let Some(node) =
+            state.nodes.servers_and_devices().find(|node| node.state != NodeState::Ready)
+        {
             return Some(format!(
                 "node {} is {}: {}",
                 node.id,
@@ -265,9 +267,12 @@ impl World {
         // Nodes that a user started by hand count towards the wanted number, so the cluster
         // launches fewer machines. But the arrival of such a node never makes the cluster terminate
         // a launched machine.
-        let launched =
-            state.nodes.values().filter(|node| state.instance_of(node.id).is_some()).count();
-        let by_hand = state.nodes.len() - launched;
+        let launched = state
+            .nodes
+            .servers_and_devices()
+            .filter(|node| state.instance_of(node.id).is_some())
+            .count();
+        let by_hand = state.nodes.servers_and_devices().len() - launched;
         // Machines with volumes stay, even if there are more of them than wanted.
         if launched > machines_with_data(state).max(desired as usize)
             || launched + by_hand < desired as usize
@@ -281,12 +286,12 @@ impl World {
         }
         let hidden = state
             .nodes
-            .values()
+            .servers_and_devices()
             .filter(|node| node.admitted_role == Role::Manager && self.is_hidden(node.id))
             .count();
         let able = state
             .nodes
-            .values()
+            .servers_and_devices()
             .filter(|node| node.admitted_role == Role::Manager && !self.is_hidden(node.id))
             .count();
         let odd = if able % 2 == 1 { able } else { able.saturating_sub(1) };
@@ -338,14 +343,17 @@ impl World {
         }
         let state = replica.state();
         let active = self.cloud.active();
-        let launched =
-            state.nodes.values().filter(|node| state.instance_of(node.id).is_some()).count();
+        let launched = state
+            .nodes
+            .servers_and_devices()
+            .filter(|node| state.instance_of(node.id).is_some())
+            .count();
         if active != launched {
             return Some(format!(
                 "the provider bills {active} instances, but only {launched} are nodes"
             ));
         }
-        for node in state.nodes.values() {
+        for node in state.nodes.servers_and_devices() {
             let host = self.host_of(node.id)?;
             let Some(there) = self.replica(host) else {
                 return Some(format!("n{host} does not run"));

@@ -398,7 +398,7 @@ impl Stage {
             state.is_some_and(|state| {
                 state
                     .nodes
-                    .values()
+                    .servers_and_devices()
                     .all(|node| world.host_at(&node.address) == world.host_of(node.id))
             })
         })?;

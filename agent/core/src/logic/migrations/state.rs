@@ -55,7 +55,7 @@ impl State {
     pub(in crate::logic) fn limit_labels(&mut self) {
         for node in self
             .nodes
-            .values_mut()
+            .servers_and_devices_mut()
             .filter(|node| node.admitted_role == Role::Worker && node.label_limits.is_none())
         {
             node.label_limits = Some(

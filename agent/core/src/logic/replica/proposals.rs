@@ -75,7 +75,7 @@ impl Replica {
             |member| self.raft.consensus().is_some_and(|raft| raft.membership().contains(member));
         let cannot_read =
             |node: &&NodeRecord| node.feature_level < level && node.member.is_some_and(in_group);
-        if let Some(outdated_node) = self.state.nodes.values().find(cannot_read) {
+        if let Some(outdated_node) = self.state.nodes.servers_and_devices().find(cannot_read) {
             return Err(ProposeError::TooOld(outdated_node.name.clone()));
         }
 

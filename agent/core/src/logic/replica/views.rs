@@ -184,7 +184,7 @@ impl Replica {
         let names: Vec<&str> = self
             .state
             .nodes
-            .values()
+            .servers_and_devices()
             .filter(|node| lacks_controller(node.id))
             .map(|node| node.name.as_str())
             .collect();
@@ -267,7 +267,7 @@ impl Replica {
             desired_nodes: self.state.desired_nodes,
             node_range: self.state.settings.nodes,
             managers: self.state.settings.managers,
-            nodes: self.state.nodes.values().cloned().collect(),
+            nodes: self.state.nodes.servers_and_devices().cloned().collect(),
             instances: self.state.instances.values().cloned().collect(),
             provider: self.with_plan_input(plan::provider_view).unwrap_or_default(),
             events: events

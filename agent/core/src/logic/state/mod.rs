@@ -29,6 +29,7 @@ pub(crate) use cluster::command_pieces::into_pieces;
 pub use cluster::{
     clients::ClientReplies,
     leader_history::LeaderHistory,
+    node_table::NodeTable,
     relocation::{FoundRepositories, LocationReport, NewerContent},
     restore::{ClusterBackup, ClusterBackupError},
     restoring::RestoreOrigin,
@@ -118,7 +119,7 @@ pub struct State {
     #[n(74)]
     pub retiring: Option<NodeId>,
     #[n(6)]
-    pub nodes: BTreeMap<NodeId, NodeRecord>,
+    pub nodes: NodeTable,
     /// Removed nodes, newest last. The cluster never admits them again.
     #[n(7)]
     pub removed: VecDeque<NodeId>,
@@ -387,7 +388,7 @@ impl State {
     }
 
     pub fn node_of_member(&self, member: MemberId) -> Option<&NodeRecord> {
-        self.nodes.values().find(|n| n.member == Some(member))
+        self.servers().find(|n| n.member == Some(member))
     }
 
     /// Finds a node by id or by name.
@@ -395,7 +396,7 @@ impl State {
         text.parse()
             .ok()
             .and_then(|id: NodeId| self.nodes.get(&id))
-            .or_else(|| self.nodes.values().find(|n| n.name == text))
+            .or_else(|| self.nodes.servers_and_devices().find(|n| n.name == text))
     }
 
     pub fn instance_of(&self, node: NodeId) -> Option<&InstanceRecord> {
@@ -414,7 +415,7 @@ impl State {
     /// Sets `has_joined_raft` for each node whose seat is in the Raft group. Called after each
     /// applied membership entry.
     pub fn seats_taken(&mut self, is_member: impl Fn(MemberId) -> bool) {
-        for node in self.nodes.values_mut() {
+        for node in self.nodes.servers_and_devices_mut() {
             node.has_joined_raft |= node.member.is_some_and(&is_member);
         }
     }

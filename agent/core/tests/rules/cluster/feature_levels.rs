@@ -18,7 +18,10 @@ fn upgraded(mut play: Play, for_ms: u64) -> Play {
     play.state.feature_level_in_use = FEATURE_LEVEL_IMPLICIT;
     play.now.mono = NOW.mono + for_ms;
     play.observed.watch_feature_level(common_feature_level(&play.state, &play.group), NOW.mono);
-    play.state.nodes.keys().for_each(|node| play.observed.hear(*node, NOW.mono + for_ms));
+    play.state
+        .nodes
+        .ids_of_servers_and_devices()
+        .for_each(|node| play.observed.hear(*node, NOW.mono + for_ms));
     play
 }
 

@@ -43,7 +43,7 @@ fn expired_revoked_and_unknown_tokens_are_refused() {
     {
         assert_eq!(code(&log.join(token, joiner(2))), expected, "{token}");
     }
-    assert_eq!(log.state.nodes.len(), 1);
+    assert_eq!(log.state.nodes.servers_and_devices().len(), 1);
 }
 
 #[test]

@@ -70,7 +70,7 @@ fn back_up(cluster: &mut Cluster) {
 }
 
 fn without(cluster: &Cluster, node: u64) -> LossForecast {
-    let voters = cluster.state.nodes.values().filter_map(|node| node.member).collect();
+    let voters = cluster.state.nodes.servers_and_devices().filter_map(|node| node.member).collect();
     let membership = &Membership { voters, learners: vec![], outgoing: vec![], pending: false };
     let mut all = cluster.with_plan_input(|input| {
         plan::forecasts(&PlanInput { membership, ..*input }, Some(NodeId(node)))
@@ -109,7 +109,8 @@ fn the_loss_of_a_zone_takes_the_backups_in_it_too() {
             let node = cluster.state.nodes.get_mut(&NodeId(id)).expect("it was added");
             node.labels.insert("zone".into(), "a".into());
         }
-        let voters = cluster.state.nodes.values().filter_map(|node| node.member).collect();
+        let voters =
+            cluster.state.nodes.servers_and_devices().filter_map(|node| node.member).collect();
         let membership = &Membership { voters, learners: vec![], outgoing: vec![], pending: false };
         let all = cluster
             .with_plan_input(|input| plan::forecasts(&PlanInput { membership, ..*input }, None));

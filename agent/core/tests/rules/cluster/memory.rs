@@ -38,7 +38,7 @@ fn reading(cluster: &Cluster, node: NodeId) -> NodeMemory {
 
 fn measure(cluster: &mut Cluster) {
     cluster.advance(40_000);
-    for node in cluster.state.nodes.keys().copied().collect::<Vec<_>>() {
+    for node in cluster.state.nodes.ids_of_servers_and_devices().copied().collect::<Vec<_>>() {
         let memory = reading(cluster, node);
         cluster.observed.memory.set(node, memory);
     }

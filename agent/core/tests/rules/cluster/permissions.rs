@@ -29,6 +29,7 @@ const ADMINS_MAY: &[&str] = &[
     "KvDelete",
     "TokenRevoke",
     "NodeSet",
+    "DeviceInherit",
     "InstanceSet",
     "Destroy",
     "ModulesPut",

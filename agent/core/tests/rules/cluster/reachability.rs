@@ -82,7 +82,7 @@ fn an_unreachable_node_is_a_problem_only_if_the_cluster_lacks_its_vote() {
     let is_problem = |others: &[(u64, NodeState, Option<u64>)], change: fn(&mut NodeRecord)| {
         let mut play =
             play(&[&[(1, READY, Some(1)), (2, READY, None)], others].concat(), &[1], &[]);
-        play.state.nodes.values_mut().for_each(change);
+        play.state.nodes.servers_and_devices_mut().for_each(change);
         play.hide(2, 5_000);
         play.problems().iter().any(|problem| problem.starts_with("n1 cannot reach n2"))
     };

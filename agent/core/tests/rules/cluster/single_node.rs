@@ -88,7 +88,7 @@ struct State;
 impl State {
     fn of(world: &World) -> (u32, usize, u64) {
         let state = world.replica.state();
-        (state.desired_nodes, state.nodes.len(), state.kv_bytes)
+        (state.desired_nodes, state.nodes.servers_and_devices().len(), state.kv_bytes)
     }
 }
 

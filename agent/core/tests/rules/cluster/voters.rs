@@ -327,7 +327,11 @@ fn scaling_down_takes_nodes_out_of_the_group_before_it_ends_their_machines() {
     let clear = |id| Decision::Propose(Command::MemberClear(NodeId(id)));
     assert_eq!(&play.decide()[..2], &[clear(2), clear(3)], "the nodes give up their seats first");
 
-    play.state.nodes.values_mut().filter(|n| n.id != NodeId(1)).for_each(|n| n.member = None);
+    play.state
+        .nodes
+        .servers_and_devices_mut()
+        .filter(|n| n.id != NodeId(1))
+        .for_each(|n| n.member = None);
     let remove = |id| Decision::Propose(Command::NodeRemove(NodeId(id)));
     let decisions = play.decide();
     assert_eq!(&decisions[..2], &[remove(2), remove(3)]);

@@ -44,7 +44,10 @@ use disco_model::{
         health::{HealthCheck, HttpCheck, WaitCondition},
         service::{Replicas, RestartPolicy, ServiceSpec},
         service_record::{LateStep, Rollout},
-        task::{ProcessExit, TaskNumber, TaskReport, TaskState, WithheldFiles},
+        task::{
+            ProcessExit, TaskNumber, TaskReport, TaskState, WithheldFiles,
+            turn::{NewTask, TurnChange, TurnPart, TurnReport, TurnStage, WayBack},
+        },
     },
     volumes::local_part::RestartLimit,
     volumes::mirror::{MirrorChange, MirrorSupport},
@@ -111,7 +114,7 @@ samples! {
         with_evaluation(declare_all(specs::spec_of_level_13(), with_heartbeat())), with_evaluation(declare_all(specs::spec_of_level_14(), with_email()))],
     ScriptError: [Command::ScriptError("cluster.js:3: no such thing".into())],
     ScriptLed: [Command::ScriptLed(4)],
-    ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_level_7()), service_set(full_spec()), service_set(super::specs::spec_of_level_9()), service_set(super::specs::spec_of_level_10()), service_set(specs::spec_of_level_11()), service_set(specs::spec_of_level_12()), service_set(specs::spec_of_level_13()), service_set(specs::spec_of_level_14())],
+    ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_level_7()), service_set(full_spec()), service_set(super::specs::spec_of_level_9()), service_set(super::specs::spec_of_level_10()), service_set(specs::spec_of_level_11()), service_set(specs::spec_of_level_12()), service_set(specs::spec_of_level_13()), service_set(specs::spec_of_level_14()), service_set(specs::spec_of_level_15())],
     ServiceScale: [Command::ServiceScale { name: "web".into(), replicas: 3 }],
     ServiceRestart: [Command::ServiceRestart("web".into())],
     ServiceRollback: [Command::ServiceRollback("web".into())],
@@ -120,7 +123,7 @@ samples! {
     TaskPlace: [Command::TaskPlace { service: "web".into(), version: 1, node: NodeId(2) }],
     TaskStop: [Command::TaskStop(TaskNumber(1))],
     TaskForget: [Command::TaskForget(TaskNumber(1))],
-    TaskSeen: [task_seen(TaskState::Running, ProcessExit::Code(1), None), task_seen(TaskState::Starting, ProcessExit::Code(1), Some(40)), holding_files(None), in_first_start(), task_seen_of_level_14()],
+    TaskSeen: [task_seen(TaskState::Running, ProcessExit::Code(1), None), task_seen(TaskState::Starting, ProcessExit::Code(1), Some(40)), holding_files(None), in_first_start(), task_seen_of_level_14(), task_seen_of_level_15()],
     RolloutEnded: [rolled(Rollout::Done)],
     NodePrefer: [Command::NodePrefer { node: NodeId(2), role: Role::Worker }],
     NodeSet: [Command::NodeSet { node: NodeId(2), name: Some("shop2".into()), labels: texts("site") }],
@@ -133,6 +136,8 @@ samples! {
     }],
     Fleet: [Command::Fleet(fleet_key())],
     DeviceReturn: [Command::DeviceReturn { node: NodeId(1), volumes: DeviceVolumes { used: [("buffer@*".into(), 1)].into(), unused: [("old".into(), 2)].into() } }],
+    DeviceTurn: [device_turn(TurnChange::Begin(vec![NewTask { service: "web".into(), version: 2, part: TurnPart { replaces: Some(TaskNumber(1)), stops_first: true, takes_files: true, way_back: WayBack::IfItFails, watch_ms: 30_000, was_down: true, is_restart: true } }]))],
+    DeviceInherit: [Command::DeviceInherit { from: "shop12".into(), to: NodeId(1) }],
     DevicePort: [Command::DevicePort { node: NodeId(1), is_used: true }],
     FeatureLevelRaise: [Command::FeatureLevelRaise(6)],
     StateCheck: [Command::StateCheck],
@@ -1016,6 +1021,21 @@ fn task_seen_of_level_14() -> Command {
         tasks[0].written_file = Some("./rows".into());
     }
     command
+}
+
+fn task_seen_of_level_15() -> Command {
+    let mut command = task_seen_of_level_14();
+    if let Command::TaskSeen { tasks, .. } = &mut command {
+        let failure = Some("did not stay up".into());
+        let turn = TurnReport { stage: TurnStage::Returned, failure, is_disturbed: true };
+        tasks[0].turn = Some(Box::new(turn));
+        (tasks[0].down, tasks[0].stalled) = (Some("exit code 1".into()), Some("no space".into()));
+    }
+    command
+}
+
+fn device_turn(change: TurnChange) -> Command {
+    Command::DeviceTurn { node: NodeId(1), change }
 }
 
 fn importing(stage: ImportStage) -> Command {

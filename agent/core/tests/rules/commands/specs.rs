@@ -228,6 +228,12 @@ pub fn spec_of_level_14() -> ServiceSpec {
     spec
 }
 
+pub fn spec_of_level_15() -> ServiceSpec {
+    let mut spec = spec_of_level_14();
+    spec.update.monitor_ms = Some(5_000);
+    spec
+}
+
 /// A spec that fills every field up to feature level 7.
 pub fn spec_of_level_7() -> ServiceSpec {
     ServiceSpec {

@@ -17,6 +17,7 @@ use disco_model::{
     command::{Command, FEATURE_LEVEL_MAX, JoiningNode, ProjectChange, Proposal},
     machines::instance::InstanceDesired,
     network::certificate::CertificateChange,
+    services::task::turn::{PartOutcome, Setback, TurnChange},
     services::{
         service_record::ServiceRecord,
         task::{TaskNumber, TaskState},
@@ -140,7 +141,7 @@ impl Walker {
     fn members(&mut self) -> Entry {
         self.index += 1;
         let members: Vec<u64> =
-            self.state.nodes.values().filter_map(|n| n.member).map(|m| m.0).collect();
+            self.state.nodes.servers_and_devices().filter_map(|n| n.member).map(|m| m.0).collect();
         self.state.seats_taken(|MemberId(member)| members.contains(&member));
         Entry::Members(members)
     }
@@ -174,7 +175,7 @@ impl Walker {
     }
 
     fn node(&mut self) -> NodeId {
-        let known = self.state.nodes.keys().copied().collect();
+        let known = self.state.nodes.ids_of_servers_and_devices().copied().collect();
         self.pick(known, NodeId(99))
     }
 
@@ -191,6 +192,27 @@ impl Walker {
     fn operation(&mut self) -> OperationId {
         let known = self.state.instances.keys().copied().collect();
         self.pick(known, OperationId { cluster: ClusterId(1), epoch: 0, index: 1 })
+    }
+
+    /// Ends the turn of a device if there is one, and otherwise begins one.
+    fn fit_turn(&mut self, node: &mut NodeId, change: &mut TurnChange, number: usize) {
+        let open = self.state.tasks.values().find(|task| task.should_run && task.turn.is_some());
+        if let Some(task) = open {
+            let setback = Some(Setback::Failure("it exited".into(), None));
+            let outcome = PartOutcome { task: task.number, has_returned: number % 3 == 1, setback };
+            *node = task.node;
+            *change = match number % 3 {
+                0 => TurnChange::Worked(vec![task.number]),
+                _ => TurnChange::End(vec![outcome]),
+            };
+        } else if let TurnChange::Begin(tasks) = change {
+            let devices = self.state.devices().map(|node| node.id).collect();
+            (*node, tasks[0].service) = (self.pick(devices, NodeId(99)), self.service());
+            let new = &mut tasks[0];
+            new.version = self.state.services.get(&new.service).map_or(1, |it| it.version);
+            let mut formers = self.state.tasks_of(&new.service).filter(|it| it.node == *node);
+            new.part.replaces = formers.next().map(|task| task.number);
+        }
     }
 
     fn fit_certificate(&mut self, change: &mut CertificateChange, number: usize) {
@@ -307,6 +329,11 @@ impl Walker {
                 let devices = self.state.devices().map(|node| node.id).collect();
                 (*node, *name) = (self.pick(devices, NodeId(99)), Some(format!("d{}", number % 9)));
             }
+            Command::DeviceInherit { from, to } => {
+                let devices = self.state.devices().map(|node| node.id).collect();
+                (*from, *to) = (format!("d{}", number % 9), self.pick(devices, NodeId(99)));
+            }
+            Command::DeviceTurn { node, change } => self.fit_turn(node, change, number),
             Command::NodeDrain { node, drain } => (*node, *drain) = (self.node(), one_in(2)),
             Command::MinNodes { below, live } => (*below, *live) = (one_in(2), number as u32 % 4),
             Command::ModulesPut(files) => {
@@ -381,7 +408,7 @@ impl Walker {
                 let ready = self
                     .state
                     .nodes
-                    .values()
+                    .servers_and_devices()
                     .filter(|n| self.state.takes_tasks(n))
                     .map(|n| n.id)
                     .collect();
@@ -429,7 +456,7 @@ impl Walker {
                 let ready = self
                     .state
                     .nodes
-                    .values()
+                    .servers_and_devices()
                     .filter(|n| self.state.takes_tasks(n))
                     .map(|n| n.id)
                     .collect();

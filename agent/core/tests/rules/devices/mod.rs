@@ -11,6 +11,7 @@ mod network;
 mod placement;
 mod port;
 pub mod reports;
+mod turns;
 mod updates;
 mod upgrades;
 mod volumes;

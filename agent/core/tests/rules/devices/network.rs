@@ -177,7 +177,11 @@ fn a_published_port_opens_only_on_the_device_or_only_on_the_servers() {
 #[test]
 fn a_device_may_publish_the_ports_that_servers_use() {
     let mut cluster = fleet(1);
-    cluster.state.nodes.values_mut().for_each(|node| node.address = "192.0.2.1:5080".into());
+    cluster
+        .state
+        .nodes
+        .servers_and_devices_mut()
+        .for_each(|node| node.address = "192.0.2.1:5080".into());
     cluster.run("site", public(container("a", 1)));
     let project = ProjectName::parse("kiosk").expect("a name");
     let is_accepted =

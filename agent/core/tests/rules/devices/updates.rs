@@ -1,6 +1,9 @@
 //! Tests how a service that runs on every device is updated and restarted.
 
-use crate::support::cluster::{Cluster, spec};
+use crate::support::{
+    cluster::{Cluster, spec},
+    turns::Behaviour,
+};
 use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     base::ids::NodeId,
@@ -18,31 +21,25 @@ use disco_model::{
 
 const DAY_MS: u64 = 24 * 3_600_000;
 
-fn page(program: &str) -> ServiceSpec {
+pub(super) fn page(program: &str) -> ServiceSpec {
     let mut spec = ServiceSpec { replicas: Replicas::EveryNode, ..spec(program, 0) };
     spec.labels.insert("kind".into(), "device".into());
     (spec.update.start_first, spec.update.rollback) = (false, true);
     spec
 }
 
-fn in_ring(program: &str) -> ServiceSpec {
+pub(super) fn in_ring(program: &str) -> ServiceSpec {
     let mut spec = page(program);
     spec.update.only = Some("ring=test".into());
     spec
 }
 
 /// This many devices that run the program `a` as the service `web`.
-fn fleet(devices: u64) -> Cluster {
+pub(super) fn fleet(devices: u64) -> Cluster {
     let mut cluster = Cluster::with_devices(devices);
     cluster.set("web", page("a"));
     play(&mut cluster, |_| Behaviour::Works);
     cluster
-}
-
-enum Behaviour {
-    Works,
-    Crashes,
-    Hangs,
 }
 
 fn program<'a>(cluster: &'a Cluster, task: &TaskRecord) -> &'a str {
@@ -52,7 +49,10 @@ fn program<'a>(cluster: &'a Cluster, task: &TaskRecord) -> &'a str {
 /// Lets the present nodes carry out their orders once. `behaviour` applies to the program `b`.
 fn report(cluster: &mut Cluster, behaviour: &impl Fn(u64) -> Behaviour) {
     let tasks: Vec<TaskRecord> = cluster.state.tasks.values().cloned().collect();
-    for task in tasks {
+    let in_turns = cluster.report_turns(|cluster, task| {
+        if program(cluster, task) == "b" { behaviour(task.node.0) } else { Behaviour::Works }
+    });
+    for task in tasks.into_iter().filter(|task| !in_turns.contains(&task.number)) {
         let is_new = program(cluster, &task) == "b";
         let (state, restarts, error) = match behaviour(task.node.0) {
             _ if !task.should_run => (TaskState::Exited, 0, ""),
@@ -67,9 +67,9 @@ fn report(cluster: &mut Cluster, behaviour: &impl Fn(u64) -> Behaviour) {
     }
 }
 
-/// Plans until nothing is left to do. Returns after each plan how many devices are without a
-/// running task.
-fn play(cluster: &mut Cluster, behaviour: impl Fn(u64) -> Behaviour) -> Vec<usize> {
+/// Plans until nothing is left to do. Returns after each plan how many devices have an open
+/// turn.
+pub(super) fn play(cluster: &mut Cluster, behaviour: impl Fn(u64) -> Behaviour) -> Vec<usize> {
     let mut down = Vec::new();
     for _ in 0..400 {
         report(cluster, &behaviour);
@@ -77,45 +77,46 @@ fn play(cluster: &mut Cluster, behaviour: impl Fn(u64) -> Behaviour) -> Vec<usiz
         if cluster.plan().is_empty() {
             return down;
         }
-        let tasks = cluster.state.tasks_of("web");
-        let up = tasks.filter(|task| task.should_run && task.is_up()).count();
-        down.push(cluster.state.devices().count().saturating_sub(up));
+        down.push(cluster.state.tasks_of("web").filter_map(TaskRecord::open_part).count());
     }
     panic!("the plan does not settle");
 }
 
-fn settle(cluster: &mut Cluster) {
+pub(super) fn settle(cluster: &mut Cluster) {
     play(cluster, |_| Behaviour::Works);
 }
 
-/// The program of each wanted task of `service`, in the order of the nodes.
-fn programs_of(cluster: &Cluster, service: &str) -> String {
-    let mut tasks = Vec::from_iter(cluster.state.tasks_of(service).filter(|it| it.should_run));
+/// The program of each task of `service` that is meant to run now, in the order of the nodes.
+pub(super) fn programs_of(cluster: &Cluster, service: &str) -> String {
+    let is_meant = |task: &&TaskRecord| {
+        task.should_run && !matches!(task.last_report.state, TaskState::Held | TaskState::Pending)
+    };
+    let mut tasks = Vec::from_iter(cluster.state.tasks_of(service).filter(is_meant));
     tasks.sort_by_key(|task| task.node);
     tasks.into_iter().map(|task| program(cluster, task)).collect()
 }
 
-fn programs(cluster: &Cluster) -> String {
+pub(super) fn programs(cluster: &Cluster) -> String {
     programs_of(cluster, "web")
 }
 
-fn count(cluster: &Cluster, program: &str) -> usize {
+pub(super) fn count(cluster: &Cluster, program: &str) -> usize {
     programs(cluster).matches(program).count()
 }
 
-fn task_on(cluster: &Cluster, node: u64) -> TaskNumber {
+pub(super) fn task_on(cluster: &Cluster, node: u64) -> TaskNumber {
     let mut tasks = cluster.state.tasks_of("web");
     tasks.find(|task| task.should_run && task.node == NodeId(node)).expect("it has a task").number
 }
 
-fn come_back(cluster: &mut Cluster, node: u64) {
+pub(super) fn come_back(cluster: &mut Cluster, node: u64) {
     cluster.advance(1);
     let reason = String::new();
     cluster.apply(Command::NodeState { node: NodeId(node), state: NodeState::Ready, reason });
 }
 
 /// Plans until one device has a task of `b` that does not get ready, and returns that device.
-fn first_in_turn(cluster: &mut Cluster) -> u64 {
+pub(super) fn first_in_turn(cluster: &mut Cluster) -> u64 {
     play(cluster, |_| Behaviour::Hangs);
     assert_eq!(count(cluster, "b"), 1);
     cluster.newest("web").node.0
@@ -171,7 +172,7 @@ fn a_version_that_fails_on_the_first_device_is_rolled_back() {
         cluster.advance(301_000);
         play(&mut cluster, behaviour);
         assert_eq!((count(&cluster, "a"), cluster.service("web").spec()), (12, &page("a")));
-        assert_eq!((2..14).filter(|node| !before.contains(&task_on(&cluster, *node))).count(), 1);
+        assert_eq!(Vec::from_iter((2..14).map(|node| task_on(&cluster, node))), before);
     }
 }
 
@@ -196,30 +197,32 @@ fn a_silent_device_does_not_fail_its_turn() {
 }
 
 #[test]
-fn failures_halt_the_update_while_they_are_more_than_a_tenth() {
+fn failures_halt_the_update_while_they_are_more_than_a_tenth_and_at_least_two() {
     for behaviour in [|| Behaviour::Crashes, || Behaviour::Hangs] {
         let mut cluster = fleet(5);
         cluster.set("web", page("b"));
         let first = first_in_turn(&mut cluster);
         let others_fail = |node| if node == first { Behaviour::Works } else { behaviour() };
-        play(&mut cluster, others_fail);
-        cluster.advance(301_000);
-        play(&mut cluster, others_fail);
+        for _ in 0..3 {
+            play(&mut cluster, others_fail);
+            cluster.advance(301_000);
+        }
         assert_eq!((count(&cluster, "b"), count(&cluster, "a")), (1, 4));
         assert_eq!(cluster.service("web").spec(), &page("b"));
-        assert!(cluster.problems().concat().contains("failed on 1 of 2 devices tried"));
+        assert!(cluster.problems().concat().contains("failed on 2 of 3 devices tried"));
 
         // A new device gets the version that works.
         cluster.add_device(9);
         play(&mut cluster, others_fail);
         assert_eq!(count(&cluster, "a"), 5);
 
-        let (failed, _) = cluster.service("web").node_failures().next().expect("one has failed");
-        cluster.apply(Command::NodeDrain { node: failed, drain: true });
+        for failed in Vec::from_iter(cluster.service("web").node_failures().map(|it| it.0)) {
+            cluster.apply(Command::NodeDrain { node: failed, drain: true });
+        }
         settle(&mut cluster);
         assert_eq!(
             (programs(&cluster), cluster.condition("web")),
-            ("bbbbb".into(), Condition::Ready)
+            ("bbbb".into(), Condition::Ready)
         );
     }
 }

@@ -50,8 +50,12 @@ impl Loaded {
                 *counters.busy_us.entry(task.number).or_default() +=
                     percent * 100_000 / cluster.tasks("web").len() as u64;
             }
-            let reading =
-                cluster.state.nodes.keys().map(|node| (*node, counters.clone())).collect();
+            let reading = cluster
+                .state
+                .nodes
+                .ids_of_servers_and_devices()
+                .map(|node| (*node, counters.clone()))
+                .collect();
             cluster.observed.gauges.record_reading(&cluster.state, reading, cluster.now.mono);
             cluster.settle();
             cluster.state.desired_replicas(cluster.service("web"))

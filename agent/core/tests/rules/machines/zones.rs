@@ -80,7 +80,7 @@ fn the_forecast_covers_zones_with_several_nodes() {
         (&["a", "a", "a"], &[("a", false)]),
     ] {
         let mut play = in_zones(zones);
-        for (node, zone) in play.state.nodes.values_mut().zip(zones) {
+        for (node, zone) in play.state.nodes.servers_and_devices_mut().zip(zones) {
             node.labels.insert("zone".into(), zone.to_string());
         }
         let forecasts = play.with_plan_input(|input| plan::forecasts(input, None));

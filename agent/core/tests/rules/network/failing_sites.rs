@@ -24,7 +24,8 @@ use disco_model::{
 
 /// Returns the revision of each route, as the first node gets it.
 fn revisions(state: &State) -> Vec<Option<u64>> {
-    let node: NodeId = *state.nodes.keys().next().expect("the cluster has a node");
+    let node: NodeId =
+        *state.nodes.ids_of_servers_and_devices().next().expect("the cluster has a node");
     state.ingress_table_for(node, |_| None).routes.iter().map(|route| route.revision).collect()
 }
 

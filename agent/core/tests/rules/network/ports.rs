@@ -39,7 +39,7 @@ fn rented() -> Cluster {
     cluster
         .state
         .nodes
-        .values_mut()
+        .servers_and_devices_mut()
         .for_each(|node| node.address = format!("203.0.113.{}:5080", node.id.0));
     cluster
 }

@@ -528,7 +528,14 @@ fn a_plan_for_one_service_keeps_the_secrets_of_the_others() {
 fn a_batch_gives_nobody_a_further_permission_and_a_refused_one_changes_nothing() {
     let mut world = World::new();
     apply(&mut world, draft("a", &[("shop-KEY", "1")]), web("a"));
-    let node = world.replica.state().nodes.keys().next().expect("it has one").to_string();
+    let node = world
+        .replica
+        .state()
+        .nodes
+        .ids_of_servers_and_devices()
+        .next()
+        .expect("it has one")
+        .to_string();
     let restart = |name: &str| WriteOp::Command(Command::ServiceRestart(name.into()));
     let script = Principal::Script { term: world.term(), project: ProjectName::FIRST };
     let deployer = Principal::Deploy(ProjectName::FIRST, Default::default());

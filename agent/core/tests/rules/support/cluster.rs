@@ -1,6 +1,7 @@
 //! A cluster for tests of services: only the replicated state, without Raft, network or real
 //! clocks. It applies commands from two sources: the tests and the leader's plan.
 
+use super::turns::Behaviour;
 use disco_core::logic::{
     clock::ClusterClock,
     plan::{self, Decision, LeaderObservations, PlanInput, PlannedCall, UnplacedReplicas},
@@ -352,16 +353,21 @@ impl Cluster {
             self.state.nodes.get(&t.node).is_some_and(|n| n.state != NodeState::Lost)
         };
         let tasks: Vec<TaskRecord> = self.state.tasks.values().filter(here).cloned().collect();
-        for task in tasks {
-            let spec =
-                self.state.services.get(&task.service).and_then(|s| s.specs.get(&task.version));
-            let broken = spec.is_some_and(|s| s.command[0] == "broken");
-            match (task.should_run, broken) {
+        let in_turns = self.report_turns(|cluster, task| {
+            if cluster.is_broken(task) { Behaviour::Crashes } else { Behaviour::Works }
+        });
+        for task in tasks.into_iter().filter(|task| !in_turns.contains(&task.number)) {
+            match (task.should_run, self.is_broken(&task)) {
                 (false, _) => self.report(task.number, TaskState::Exited, 0, ""),
                 (true, true) => self.report(task.number, TaskState::Starting, 5, "exit code 1"),
                 (true, false) => self.report(task.number, TaskState::Running, 0, ""),
             }
         }
+    }
+
+    fn is_broken(&self, task: &TaskRecord) -> bool {
+        let spec = self.state.services.get(&task.service).and_then(|s| s.specs.get(&task.version));
+        spec.is_some_and(|spec| spec.command[0] == "broken")
     }
 
     /// Resets the leader's clock to the time stamp of the newest log entry, as the leader does
@@ -393,7 +399,7 @@ impl Cluster {
 
     pub fn advance(&mut self, ms: u64) {
         self.now = Now { mono: self.now.mono + ms, wall: self.now.wall + ms };
-        for node in self.state.nodes.values().filter(|n| n.state != NodeState::Lost) {
+        for node in self.state.nodes.servers_and_devices().filter(|n| n.state != NodeState::Lost) {
             self.observed.hear(node.id, self.now.mono);
         }
     }
@@ -424,6 +430,6 @@ impl Cluster {
         let on = |node: NodeId| {
             self.state.tasks_of(name).filter(|t| t.should_run && t.node == node).count()
         };
-        self.state.nodes.keys().map(|node| on(*node)).collect()
+        self.state.nodes.ids_of_servers_and_devices().map(|node| on(*node)).collect()
     }
 }

@@ -4,3 +4,4 @@ pub mod cluster;
 pub mod log;
 pub mod plan;
 pub mod single_node;
+pub mod turns;

@@ -222,7 +222,7 @@ pub fn prefer(play: &mut Play, id: u64, role: Role) {
 pub fn calm_four() -> Play {
     let four = [(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3)), (4, READY, None)];
     let mut play = play(&four, &[1, 2, 3], &[]);
-    play.state.nodes.values_mut().for_each(|n| n.memory = 1 << 30);
+    play.state.nodes.servers_and_devices_mut().for_each(|n| n.memory = 1 << 30);
     play.observed.watch_voters(play.group.voters.clone(), NOW.mono - 60_000);
     play
 }

@@ -76,7 +76,11 @@ fn a_single_server_backs_up_to_its_own_disk_every_night_but_the_users_computer_d
     assert!(matches!(&server.notes()[..], [note] if note.contains("outside their server")));
 
     let mut computer = single_server();
-    computer.state.nodes.values_mut().for_each(|node| node.instance = Some("local-1".into()));
+    computer
+        .state
+        .nodes
+        .servers_and_devices_mut()
+        .for_each(|node| node.instance = Some("local-1".into()));
     assert_eq!(hours_of_backups(&mut computer, 2), [0; 0]);
 }
 
@@ -152,7 +156,11 @@ fn no_backup_is_overdue_after_a_month_off_or_on_the_users_computer() {
     assert_eq!(hours_until_problem(&mut server, 70), None);
 
     let mut computer = single_server();
-    computer.state.nodes.values_mut().for_each(|node| node.instance = Some("local-1".into()));
+    computer
+        .state
+        .nodes
+        .servers_and_devices_mut()
+        .for_each(|node| node.instance = Some("local-1".into()));
     assert_eq!(hours_until_problem(&mut computer, 200), None);
 }
 

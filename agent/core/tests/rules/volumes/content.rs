@@ -54,7 +54,11 @@ fn refuse(cluster: &mut Cluster, service: &str) {
 
 /// Whether the order of the service's wanted task names its volume as filled.
 fn is_guarded(cluster: &Cluster, service: &str) -> bool {
-    let mut orders = cluster.state.nodes.keys().flat_map(|node| cluster.state.orders_of(*node));
+    let mut orders = cluster
+        .state
+        .nodes
+        .ids_of_servers_and_devices()
+        .flat_map(|node| cluster.state.orders_of(*node));
     let order = orders
         .find(|order| order.should_run && order.service == service)
         .expect("the service has a task");

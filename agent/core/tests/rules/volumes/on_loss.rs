@@ -316,7 +316,7 @@ fn a_drained_or_shut_down_node_gets_a_long_wait_also_from_the_next_leader() {
 fn a_crash_gets_the_usual_wait_unless_the_node_had_no_leader_to_announce_a_shutdown_to() {
     for (rebooted, restores) in [(&[1][..], 2), (&[2], 2), (&[2, 3], 0)] {
         let mut cluster = copied([Some(AFTER_MS); 2]);
-        for node in cluster.state.nodes.values_mut() {
+        for node in cluster.state.nodes.servers_and_devices_mut() {
             node.member = Some(MemberId(node.id.0));
         }
         for boot in [Some(7), None] {

@@ -254,7 +254,10 @@ fn a_volume_that_is_given_up_ends_its_tasks_and_the_next_one_begins_empty() {
 fn a_lost_manager_with_volumes_stays_until_the_data_is_given_up() {
     let mut cluster = with_db();
     cluster.state.recover(NodeId(2), &[NodeId(1), NodeId(3)], 9);
-    assert_eq!(cluster.state.nodes.keys().collect::<Vec<_>>(), [&NodeId(1), &NodeId(2)]);
+    assert_eq!(
+        cluster.state.nodes.ids_of_servers_and_devices().collect::<Vec<_>>(),
+        [&NodeId(1), &NodeId(2)]
+    );
     cluster.set("cache", with("a", &["more"]));
     cluster.settle();
     let number = cluster.state.volume("more").expect("the volume was created").number;

@@ -287,7 +287,7 @@ impl World {
                 stage.as_str()
             ));
         }
-        for node in state.nodes.values() {
+        for node in state.nodes.servers_and_devices() {
             let host = self.host_of(node.id)?;
             let machine = &self.machines[host];
             let alone =

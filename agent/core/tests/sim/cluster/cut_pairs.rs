@@ -56,7 +56,7 @@ fn pairs(world: &World) -> Vec<[NodeRecord; 2]> {
         node.state == NodeState::Ready
             && host.is_some_and(|host| host != leader && world.is_up(host))
     };
-    let nodes = Vec::from_iter(replica.state().nodes.values().filter(follows));
+    let nodes = Vec::from_iter(replica.state().nodes.servers_and_devices().filter(follows));
     for &caller in &nodes {
         let links = replica.state().link_table_for(caller.id);
         for &called in nodes.iter().filter(|node| node.id != caller.id) {

@@ -94,7 +94,8 @@ fn set_up(world: &mut World) {
     write(world, Command::Scale(count));
     until(world, "the nodes do not join", |world| {
         world.leader_state().is_some_and(|state| {
-            let ready = state.nodes.values().filter(|node| node.state == NodeState::Ready);
+            let ready =
+                state.nodes.servers_and_devices().filter(|node| node.state == NodeState::Ready);
             ready.count() == count as usize
         })
     });

@@ -73,7 +73,7 @@ impl World {
             let members = replica
                 .state()
                 .nodes
-                .values()
+                .servers_and_devices()
                 .filter(|_| replica.consensus().is_some())
                 .map(|node| &node.address);
             seeds

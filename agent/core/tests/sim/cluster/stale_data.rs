@@ -98,7 +98,8 @@ pub fn a_disk_is_doubled(world: &mut World) {
     else {
         return;
     };
-    let hosts: Vec<usize> = state.nodes.keys().filter_map(|node| world.host_of(*node)).collect();
+    let hosts: Vec<usize> =
+        state.nodes.ids_of_servers_and_devices().filter_map(|node| world.host_of(*node)).collect();
     let original = *world.rng.pick(&hosts).expect("a cluster has a node");
     // If the original cannot find the leader, the copy looks like a node that has moved
     // (`docs/guides/recovery.md`).
@@ -116,7 +117,7 @@ pub fn a_disk_is_doubled(world: &mut World) {
             .leader()
             .and_then(|leader| world.replica(leader))
             .into_iter()
-            .flat_map(|leader| leader.state().nodes.values());
+            .flat_map(|leader| leader.state().nodes.servers_and_devices());
         assert!(
             nodes.all(|node| node.address != address),
             "violation: the copy n{copy} has taken the place of n{original}"

@@ -92,7 +92,8 @@ impl World {
         if let Some(node) = outdated(state) {
             return Some(format!("node {} has missed the upgrade", node.id));
         }
-        let all_new = state.nodes.values().all(|node| node.feature_level == FEATURE_LEVEL_MAX);
+        let all_new =
+            state.nodes.servers_and_devices().all(|node| node.feature_level == FEATURE_LEVEL_MAX);
         (all_new && state.feature_level() < FEATURE_LEVEL_MAX)
             .then(|| "every node runs the newer build, but the upgrade is not finished".into())
     }
@@ -101,6 +102,6 @@ impl World {
 fn outdated(state: &State) -> Option<&NodeRecord> {
     state
         .nodes
-        .values()
+        .servers_and_devices()
         .find(|node| node.state != NodeState::Lost && node.feature_level < state.feature_level())
 }

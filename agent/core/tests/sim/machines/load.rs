@@ -160,7 +160,7 @@ fn reach(world: &mut World, tasks: usize, nodes: usize) {
             |state: &State| state.tasks.values().all(|task| task.should_run && task.is_up());
         let fits = |state: &State| {
             state.tasks.values().count() == tasks + 1
-                && state.nodes.len() == nodes
+                && state.nodes.servers_and_devices().len() == nodes
                 && state.retiring.is_none()
         };
         world.cloud.active() == nodes

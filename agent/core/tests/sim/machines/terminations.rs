@@ -120,7 +120,7 @@ fn ailing(state: &State, before: &BTreeMap<NodeId, u64>) -> BTreeMap<NodeId, u64
     let ails = |node: &&NodeRecord| matches!(node.state, NodeState::Lost | NodeState::Joining);
     state
         .nodes
-        .values()
+        .servers_and_devices()
         .filter(ails)
         .map(|node| (node.id, before.get(&node.id).copied().unwrap_or(node.since_ms)))
         .collect()
@@ -187,7 +187,7 @@ fn ready_managers(state: &State) -> usize {
         n.admitted_role == Role::Manager
             && matches!(n.state, NodeState::Ready | NodeState::Draining)
     };
-    state.nodes.values().filter(able).filter(|n| !state.is_leaving(n)).count()
+    state.nodes.servers_and_devices().filter(able).filter(|n| !state.is_leaving(n)).count()
 }
 
 fn judge(before: &Before, after: &State, entry: &Entry, cloud: &Cloud, exact: bool) {

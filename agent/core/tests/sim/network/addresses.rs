@@ -80,7 +80,12 @@ impl World {
 
     /// The first difference between the nodes' tables and the containers that run.
     pub fn missing_network(&self, state: &State) -> Option<String> {
-        let hosts = || state.nodes.keys().filter_map(|node| Some((*node, self.host_of(*node)?)));
+        let hosts = || {
+            state
+                .nodes
+                .ids_of_servers_and_devices()
+                .filter_map(|node| Some((*node, self.host_of(*node)?)))
+        };
         let all = || {
             hosts()
                 .flat_map(|(node, host)| self.running_on(host).map(move |task| (node, host, task)))

@@ -67,7 +67,9 @@ impl World {
             return;
         }
         let Some(state) = self.checkers.machines.state() else { return };
-        for caller in state.nodes.keys().filter_map(|node| self.host_of(*node)) {
+        for caller in
+            state.nodes.ids_of_servers_and_devices().filter_map(|node| self.host_of(*node))
+        {
             let Calls { has_routes, ends_at, .. } = &self.machines[caller].runtime.calls;
             let is_calling = ends_at.get(&task).map_or(*has_routes, |at| self.now < *at);
             assert!(

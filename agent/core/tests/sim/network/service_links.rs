@@ -129,8 +129,11 @@ impl World {
         if !self.options.links {
             return None;
         }
-        let hosts: Vec<(NodeId, usize)> =
-            state.nodes.keys().filter_map(|node| Some((*node, self.host_of(*node)?))).collect();
+        let hosts: Vec<(NodeId, usize)> = state
+            .nodes
+            .ids_of_servers_and_devices()
+            .filter_map(|node| Some((*node, self.host_of(*node)?)))
+            .collect();
         let running = |host: usize| {
             let runtime = &self.machines[host].runtime;
             runtime.running.keys().filter_map(|number| runtime.records.get(number))

@@ -164,7 +164,7 @@ impl User<'_> {
             }
             3 | 4 if nodes > 1 => {
                 self.typed.push(format!("volume move {name}"));
-                let ids = Vec::from_iter(self.state().nodes.keys().copied());
+                let ids = Vec::from_iter(self.state().nodes.ids_of_servers_and_devices().copied());
                 let node = *self.world.rng.pick(&ids).expect("a leader is a node");
                 self.send(WriteOp::Command(Command::Volume(VolumeChange::Move { name, node })));
                 self.wait(&SERVICES);

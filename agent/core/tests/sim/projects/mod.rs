@@ -22,7 +22,8 @@ fn start_quiet_cluster(world: &mut World, one_node_per_mille: u64) -> u32 {
     write(world, Command::Scale(nodes));
     until(world, "the nodes do not come", |world| {
         world.leader_state().is_some_and(|state| {
-            state.nodes.values().filter(|node| node.has_joined_raft).count() == nodes as usize
+            state.nodes.servers_and_devices().filter(|node| node.has_joined_raft).count()
+                == nodes as usize
         })
     });
     nodes

@@ -114,7 +114,8 @@ fn start_fleet(world: &mut World) -> Vec<usize> {
     });
     write(world, Command::Scale(4));
     forks::until(world, "the workers do not come", |world| {
-        let nodes = world.leader_state().into_iter().flat_map(|state| state.nodes.values());
+        let nodes =
+            world.leader_state().into_iter().flat_map(|state| state.nodes.servers_and_devices());
         nodes.filter(|node| node.state == NodeState::Ready).count() == 4
     });
     world.hosts().into_iter().filter(|host| *host != 0).collect()

@@ -137,7 +137,7 @@ impl World {
         if let Some(task) = state.tasks.values().find(|t| !t.should_run) {
             return Some(format!("task {} is not forgotten: {task:?}", task.number.0));
         }
-        for node in state.nodes.values() {
+        for node in state.nodes.servers_and_devices() {
             let host = self.host_of(node.id)?;
             let wanted: Vec<TaskNumber> = state
                 .tasks
@@ -177,7 +177,7 @@ fn missing_of(state: &State, service: &ServiceRecord) -> Option<String> {
 fn desired(state: &State, service: &ServiceRecord) -> usize {
     match (service.spec().replicas, service.manual_replicas) {
         (Replicas::EveryNode, _) => {
-            state.nodes.values().filter(|n| takes(n, service.spec())).count()
+            state.nodes.servers_and_devices().filter(|n| takes(n, service.spec())).count()
         }
         (Replicas::Count(declared), by_hand) => by_hand.unwrap_or(declared) as usize,
         (Replicas::Range(range), by_hand) => {
@@ -194,7 +194,9 @@ fn takes(node: &NodeRecord, spec: &ServiceSpec) -> bool {
 /// Whether the service has a valid reason for having too few new copies: no node has room for
 /// another copy, and stopping an old copy would not make room.
 fn is_blocked(state: &State, service: &ServiceRecord) -> bool {
-    let has_room = |without| state.nodes.values().any(|node| suits(state, service, node, without));
+    let has_room = |without| {
+        state.nodes.servers_and_devices().any(|node| suits(state, service, node, without))
+    };
     let is_right = |task: &TaskRecord| match task.version == service.version {
         true => task.last_report.state == TaskState::Running,
         false => !has_room(Some(task.number)),

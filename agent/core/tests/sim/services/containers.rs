@@ -655,7 +655,7 @@ impl World {
             return;
         };
         let name = state.volume_by_number(volume).map(|(name, _)| name.to_owned());
-        let nodes: Vec<NodeId> = state.nodes.keys().copied().collect();
+        let nodes: Vec<NodeId> = state.nodes.ids_of_servers_and_devices().copied().collect();
         if let (Some(name), Some(node)) = (name, self.rng.pick(&nodes).copied()) {
             let change = VolumeChange::FromCopy {
                 name,
@@ -683,7 +683,7 @@ impl World {
             state.trashed_volumes().map(|volume| volume.record.number).collect();
         let kept: Vec<(String, u64)> =
             state.volumes().map(|(name, volume)| (name.to_string(), volume.number)).collect();
-        let nodes: Vec<NodeId> = state.nodes.keys().copied().collect();
+        let nodes: Vec<NodeId> = state.nodes.ids_of_servers_and_devices().copied().collect();
         let of = |copies: &Repository| Some(state.volume_by_number(copies.volume)?.0.to_owned());
         let copies: Vec<(u64, String)> = state
             .repositories()

@@ -175,7 +175,7 @@ impl Truth {
         let is_steady =
             node.is_some() && self.runs_since.get(&number).is_some_and(|since| is_old(*since));
         // Without room for old and new copies side by side, an old one stops first.
-        let has_room = state.nodes.values().any(|node| {
+        let has_room = state.nodes.servers_and_devices().any(|node| {
             is_old(node.since_ms) && !state.is_leaving(node) && suits(state, service, node, None)
         });
         if !is_update || !is_steady || !has_room {

@@ -62,7 +62,7 @@ pub fn play_in(world: &mut World) {
     nodes.until("the cluster has no three managers", |state| {
         state
             .nodes
-            .values()
+            .servers_and_devices()
             .filter(|node| node.has_joined_raft && node.state == NodeState::Ready)
             .count()
             == 3

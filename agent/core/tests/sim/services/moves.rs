@@ -58,7 +58,8 @@ fn running(state: &State, service: &ServiceRecord) -> usize {
 /// The services that have two tasks more on one node than on another that is ready.
 pub fn uneven(state: &State) -> BTreeSet<String> {
     let is_uneven = |service: &&ServiceRecord| {
-        let counts = || state.nodes.keys().map(|node| count_on(state, service, *node));
+        let counts =
+            || state.nodes.ids_of_servers_and_devices().map(|node| count_on(state, service, *node));
         counts().max().zip(counts().min()).is_some_and(|(most, least)| most >= least + 2)
     };
     state.services.values().filter(is_uneven).map(|service| service.name.clone()).collect()
@@ -67,9 +68,13 @@ pub fn uneven(state: &State) -> BTreeSet<String> {
 /// A service that has two tasks more on one node than on another with room for it.
 fn crowded(state: &State) -> Option<&ServiceRecord> {
     free_services(state).find(|service| {
-        let most =
-            state.nodes.keys().map(|node| count_on(state, service, *node)).max().unwrap_or(0);
-        state.nodes.values().any(|node| {
+        let most = state
+            .nodes
+            .ids_of_servers_and_devices()
+            .map(|node| count_on(state, service, *node))
+            .max()
+            .unwrap_or(0);
+        state.nodes.servers_and_devices().any(|node| {
             count_on(state, service, node.id) + 2 <= most && suits(state, service, node, None)
         })
     })
@@ -171,7 +176,10 @@ pub fn a_node_breaks(world: &mut World) {
             continue;
         }
         let has_place = |service| {
-            state.nodes.values().any(|other| other.id != node && suits(state, service, other, None))
+            state
+                .nodes
+                .servers_and_devices()
+                .any(|other| other.id != node && suits(state, service, other, None))
         };
         let is_starting = |service: &ServiceRecord| {
             state

@@ -83,7 +83,7 @@ pub fn play_in(world: &mut World) {
         until(world, "the cluster has no three managers", |state| {
             state
                 .nodes
-                .values()
+                .servers_and_devices()
                 .filter(|node| node.has_joined_raft && node.state == NodeState::Ready)
                 .count()
                 == 3
@@ -106,7 +106,7 @@ pub fn play_in(world: &mut World) {
     world.workload.target = 1;
     write(world, Command::Scale(1));
     until(world, "the machine with the files does not remain", |state| {
-        state.nodes.keys().eq([&first])
+        state.nodes.ids_of_servers_and_devices().eq([&first])
     });
 }
 

@@ -97,7 +97,7 @@ pub fn play_in(world: &mut World) {
 
 fn are_all_there(world: &mut World) -> bool {
     world.leader_state().is_some_and(|state| {
-        let ready = state.nodes.values().filter(|node| node.state == NodeState::Ready);
+        let ready = state.nodes.servers_and_devices().filter(|node| node.state == NodeState::Ready);
         ready.clone().count() == world.workload.target as usize
             && ready.filter(|n| n.has_joined_raft).count() >= 3
     })

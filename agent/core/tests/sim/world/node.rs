@@ -216,8 +216,11 @@ fn apply_and_move_volumes(
         None
     };
     let result = state.apply(index, term, proposal);
-    let other =
-        state.nodes.values().find(|node| node.state == NodeState::Ready).map(|node| node.id);
+    let other = state
+        .nodes
+        .servers_and_devices()
+        .find(|node| node.state == NodeState::Ready)
+        .map(|node| node.id);
     if let (Some(lost), Some(other), Some(volumes)) = (lost, other, &mut state.volumes) {
         volumes
             .by_name

@@ -96,7 +96,7 @@ impl Conditions {
         &'a self,
         state: &'a State,
     ) -> impl Iterator<Item = Problem> + 'a {
-        state.nodes.values().flat_map(|node| {
+        state.nodes.servers_and_devices().flat_map(|node| {
             self.of(node.id).iter().filter_map(|condition| problem_of(node, condition))
         })
     }

@@ -21,7 +21,7 @@ use disco_model::{
 
 /// Proposes a new state for each node that has become ready, is lost, or has come back.
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    for node in input.state.nodes.values() {
+    for node in input.state.nodes.servers_and_devices() {
         let (state, reason) = observed_state(input, node);
         if state != node.state {
             decisions.push(Decision::Propose(Command::NodeState { node: node.id, state, reason }));

@@ -68,7 +68,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
 fn measured_nodes<'a>(
     input: &'a PlanInput,
 ) -> impl Iterator<Item = (&'a NodeRecord, &'a NodeMemory)> {
-    input.state.nodes.values().filter_map(|node| {
+    input.state.nodes.servers_and_devices().filter_map(|node| {
         let memory = input.observed.memory.of(node.id)?;
         (input.is_alive(node) || memory.runner.is_stalling).then_some((node, memory))
     })

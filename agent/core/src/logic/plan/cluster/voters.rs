@@ -106,8 +106,7 @@ pub(super) fn may_take_over_vote(input: &PlanInput, node: &NodeRecord) -> bool {
 fn is_still_contacting_workers(input: &PlanInput) -> bool {
     let mut workers = input
         .state
-        .nodes
-        .values()
+        .servers()
         .filter(|node| node.member.is_none() && may_vote(input, node, node.preference));
     let is_new = input.now.mono < input.observed.since + ALIVE_WITHIN_MS;
     is_new
@@ -141,7 +140,7 @@ pub fn has_no_successor(input: &PlanInput) -> bool {
     // If the last voter stops, the cluster stands still. So wait a little for a node that could
     // take over, even if the leader has not connected to that node yet.
     let may_still_wait = now < announced_at + WAIT_FOR_SUCCESSOR_MS;
-    if may_still_wait && input.state.nodes.values().any(|node| is_possible_successor(input, node)) {
+    if may_still_wait && input.state.servers().any(|node| is_possible_successor(input, node)) {
         return false;
     }
     // Compute the best possible Raft group. There is no successor if all its nodes are about to
@@ -347,7 +346,7 @@ fn rank_nodes<'a>(input: &PlanInput<'a>, trial: Option<RoleChange>) -> Candidate
     let mut ranked = Vec::new();
     let mut absent_members = Vec::new();
     let surplus_node = node_count::node_to_terminate(input);
-    for node in input.state.nodes.values() {
+    for node in input.state.nodes.servers_and_devices() {
         let preference = match trial {
             Some(change) if change.node == node.id => Some(change.role),
             _ => node.preference,
@@ -671,7 +670,7 @@ fn clean_up_former_members(
     chosen: &DesiredGroup,
     decisions: &mut Vec<Decision>,
 ) {
-    for node in input.state.nodes.values() {
+    for node in input.state.servers() {
         let is_in_group = node.member.is_some_and(|id| input.membership.contains(id));
         if is_in_group || node.id == input.me {
             continue;

@@ -337,7 +337,9 @@ fn outage<'a>(
     };
     let takes_visitors =
         |node: &NodeId| state.is_present(*node) && state.serves_public_names(*node);
-    if service.spec().public.is_some() && !state.nodes.keys().any(takes_visitors) {
+    if service.spec().public.is_some()
+        && !state.nodes.ids_of_servers_and_devices().any(takes_visitors)
+    {
         outage.reason = Some("no other node serves public traffic".into());
         return Some(outage);
     }

@@ -171,7 +171,7 @@ impl<'a> LossSimulation<'a> {
     fn simulated_replies(&self) -> Vec<Command> {
         let state = &self.state;
         let mut commands = Vec::new();
-        for node in state.nodes.values().filter(|node| state.is_present(node.id)) {
+        for node in state.nodes.servers_and_devices().filter(|node| state.is_present(node.id)) {
             let mut tasks = Vec::new();
             for task in state.tasks.on(node.id) {
                 if task.should_run && task.is_starting_on(Some(node.state)) {

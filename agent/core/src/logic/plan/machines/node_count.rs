@@ -149,8 +149,7 @@ fn missing_count(input: &PlanInput) -> usize {
 
     // Every launched machine can become a manager, but a manual node only if it joined with a
     // manager's token.
-    let manual_nodes =
-        input.state.nodes.values().filter(|node| is_counted_manual_node(input, node));
+    let manual_nodes = input.state.servers().filter(|node| is_counted_manual_node(input, node));
     let manual_managers = manual_nodes.filter(|node| node.admitted_role == Role::Manager).count();
     let desired_managers = (input.state.settings.managers as usize).min(desired);
     let missing_managers = desired_managers.saturating_sub(machines + manual_managers);
@@ -166,7 +165,7 @@ fn missing_count(input: &PlanInput) -> usize {
 /// How many of the wanted nodes exist or are being launched.
 pub(in crate::logic::plan) fn existing_node_count(input: &PlanInput) -> usize {
     input.state.machines().count()
-        + input.state.nodes.values().filter(|node| is_counted_manual_node(input, node)).count()
+        + input.state.servers().filter(|node| is_counted_manual_node(input, node)).count()
 }
 
 /// Returns whether `node` is a server that was started by hand, rather than launched by the cluster, and counts
@@ -513,12 +512,8 @@ fn join_addresses(input: &PlanInput) -> String {
     let is_leader = |node: &NodeRecord| node.id == input.me;
     let is_ready_member =
         |node: &NodeRecord| node.member.is_some() && node.state == NodeState::Ready;
-    let mut nodes: Vec<&NodeRecord> = input
-        .state
-        .nodes
-        .values()
-        .filter(|node| is_leader(node) || is_ready_member(node))
-        .collect();
+    let mut nodes: Vec<&NodeRecord> =
+        input.state.servers().filter(|node| is_leader(node) || is_ready_member(node)).collect();
     nodes.sort_by_key(|node| !is_leader(node));
 
     let mut addresses = String::new();

@@ -128,7 +128,7 @@ fn addresses(input: &PlanInput) -> Option<Vec<IpAddr>> {
 /// The live members of the Raft group, if the cluster publishes them. Learners count: they admit
 /// nodes and answer `disco`, too.
 fn published_managers<'a>(input: &'a PlanInput) -> impl Iterator<Item = &'a NodeRecord> {
-    let nodes = input.state.published_name().into_iter().flat_map(|_| input.state.nodes.values());
+    let nodes = input.state.published_name().into_iter().flat_map(|_| input.state.servers());
     nodes.filter(|node| {
         input.is_alive_and_reachable(node)
             && node.member.is_some_and(|seat| input.membership.contains(seat))
@@ -157,12 +157,7 @@ fn addresses_of<'a>(
 fn ingress_nodes<'a>(input: &'a PlanInput) -> impl Iterator<Item = &'a NodeRecord> {
     let is_ready =
         |node: &&NodeRecord| node.state == NodeState::Ready && input.unreachable_ms(node).is_none();
-    input
-        .state
-        .nodes
-        .values()
-        .filter(is_ready)
-        .filter(|node| input.state.serves_public_names(node.id))
+    input.state.servers().filter(is_ready).filter(|node| input.state.serves_public_names(node.id))
 }
 
 /// Whether this is a private address, which is not routed on the internet (RFC 1918, 3927, 4193,

@@ -79,6 +79,6 @@ pub(crate) fn provider_view(input: &PlanInput) -> ProviderView {
     ProviderView {
         launch: input.state.launch.clone(),
         cluster_address: input.observed.attachment.address().map(str::to_owned),
-        node_addresses: input.state.nodes.values().filter_map(public).collect(),
+        node_addresses: input.state.servers().filter_map(public).collect(),
     }
 }

@@ -517,7 +517,7 @@ impl LeaderObservations {
     /// trusts a self-reported size only after it has been stable for a while.
     fn watch_reported_memory(&mut self, state: &State, now: u64) {
         self.reported_memory.retain(|node, _| state.nodes.contains_key(node));
-        for node in state.nodes.values() {
+        for node in state.nodes.servers_and_devices() {
             let current = ReportedMemory { memory: node.memory, since: now };
             let known = self.reported_memory.entry(node.id).or_insert(current);
             if known.memory != node.memory {

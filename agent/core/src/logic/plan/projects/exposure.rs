@@ -197,7 +197,7 @@ pub(crate) fn missing_docker(
     project: &ProjectName,
     declaration: &Declaration,
 ) -> Vec<String> {
-    if state.nodes.values().any(|node| node.docker.is_some()) {
+    if state.nodes.servers_and_devices().any(|node| node.docker.is_some()) {
         return Vec::new();
     }
 

@@ -30,7 +30,7 @@ struct NodeRoom {
 
 impl<'a> MeasuredFreeMemory<'a> {
     pub(in crate::logic::plan) fn new(state: &State, observed: &'a MemoryObservations) -> Self {
-        let nodes = state.nodes.values().filter_map(|node| {
+        let nodes = state.nodes.servers_and_devices().filter_map(|node| {
             Some((node.id, NodeRoom { left: observed.free_bytes(state, node)?, guessed: 0 }))
         });
         MeasuredFreeMemory { observed: Some(observed), nodes: nodes.collect() }

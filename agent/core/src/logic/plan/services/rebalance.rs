@@ -57,7 +57,7 @@ impl NodeStability {
 
         // Count each outage once, and forget them all after a long stable period.
         self.nodes.retain(|node, _| state.nodes.contains_key(node));
-        for node in state.nodes.values() {
+        for node in state.nodes.servers_and_devices() {
             let (available_since, outages) = self.nodes.entry(node.id).or_default();
             let is_available = state.takes_tasks(node) && !is_broken(node.id);
             if is_available {
@@ -167,7 +167,7 @@ pub(super) fn most_crowded_node(
     let spec = service.spec();
     if spec.replicas == Replicas::EveryNode
         || spec.schedule.is_some()
-        || state.nodes.len() < 2
+        || state.nodes.servers_and_devices().len() < 2
         || state.desired_replicas(service) < 2
     {
         return None;
@@ -185,7 +185,7 @@ pub(super) fn most_crowded_node(
 
     // Compare only with nodes that have what the service needs from its host, such as a device.
     let constraints = host_constraints(state, service);
-    for node in state.nodes.values() {
+    for node in state.nodes.servers_and_devices() {
         let is_suitable = state.takes_tasks(node)
             && state.admits(node, &service.name, spec)
             && state.suits(node, spec)

@@ -164,7 +164,7 @@ impl<'a> Waits<'a> {
                 && state.suits(node, service.spec())
                 && ties.iter().all(|tie| !tie.is_required || tie.nodes.contains(&node.id))
         };
-        if state.nodes.values().any(|node| state.is_present(node.id) && suits(node)) {
+        if state.nodes.servers_and_devices().any(|node| state.is_present(node.id) && suits(node)) {
             return None;
         }
         Some(absent_nodes.find(|node| suits(node))?.id)
@@ -225,7 +225,7 @@ fn check_ingress_ports(
 
     // One ingress node with open ports is enough. Otherwise, report the last node's problem.
     let mut message = None;
-    for node in state.nodes.values() {
+    for node in state.servers() {
         if node.state == NodeState::Lost || !state.serves_public_names(node.id) {
             continue;
         }

@@ -133,7 +133,7 @@ fn substitute_for(
 
     // Try the nodes in order of their ids, starting at the default and wrapping around.
     let mut candidates =
-        state.nodes.range(default_node..).chain(&state.nodes).map(|(_, node)| node);
+        state.servers().filter(|node| node.id >= default_node).chain(state.servers());
     let chosen = candidates.find(can_store_backup)?;
     if chosen.id == default_node { None } else { Some(chosen.id) }
 }

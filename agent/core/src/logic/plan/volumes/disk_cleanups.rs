@@ -75,7 +75,7 @@ impl DiskCleanups {
             let round = round_of(conditions_of(*node));
             round.is_some() && round >= cleanup.last_busy_round
         });
-        for node in state.nodes.keys().copied() {
+        for node in state.nodes.ids_of_servers_and_devices().copied() {
             let conditions = conditions_of(node);
             let Some(round) = round_of(conditions) else { continue };
             let cleanup = self.0.entry(node).or_default();

@@ -272,8 +272,7 @@ impl<'a> VolumeGroup<'a> {
         let is_in_zone = |node: &NodeId| {
             state.takes_tasks(&state.nodes[node]) && state.disk_zone(*node) == Some(zone)
         };
-        let mut nodes_in_zone: Vec<NodeId> =
-            state.nodes.keys().copied().filter(is_in_zone).collect();
+        let mut nodes_in_zone: Vec<NodeId> = state.server_ids().filter(is_in_zone).collect();
         nodes_in_zone.sort_by_cached_key(|node| {
             let is_moved = |name: &str| self.names.contains(name);
             let is_short = self.memory.lacks_memory_for_users(state, &state.nodes[node], is_moved);

@@ -69,7 +69,7 @@ impl Replica {
         let mut nodes: Vec<(NodeId, Vec<u8>, bool)> = self
             .state
             .nodes
-            .values()
+            .servers_and_devices()
             .map(|node| (node.id, node.public_key.clone(), node.member.is_some()))
             .collect();
         // Also accept the nodes that those answers named as managers, even if the state lacks them.

@@ -501,7 +501,7 @@ fn nodes_with_folder(state: &State, folder: &str) -> BTreeSet<NodeId> {
     let mut nodes: BTreeSet<NodeId> =
         backed_up_volumes.map(|(_, volume)| volume.node).filter(is_eligible).collect();
     if nodes.is_empty() {
-        let eligible_nodes = state.nodes.values().filter(|node| is_eligible(&node.id));
+        let eligible_nodes = state.nodes.servers_and_devices().filter(|node| is_eligible(&node.id));
         if let Some(first) = eligible_nodes.min_by_key(|node| &node.name) {
             nodes.insert(first.id);
         }

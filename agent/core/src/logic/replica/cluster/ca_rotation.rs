@@ -124,7 +124,7 @@ impl Replica {
 
         let is_alive = |state| matches!(state, NodeState::Ready | NodeState::Draining);
         if let Some(absent) =
-            self.state.nodes.values().find(|node| node.member.is_some() && !is_alive(node.state))
+            self.state.servers().find(|node| node.member.is_some() && !is_alive(node.state))
         {
             let reason = format!(
                 "manager {} is {}: the CA can be replaced only while all managers are running, \
@@ -154,8 +154,7 @@ impl Replica {
         self.outbox.save_keyring(Some(keyring.clone()));
         let unconfirmed = self
             .state
-            .nodes
-            .values()
+            .servers()
             .filter_map(|node| node.member)
             .filter(|member| *member != local_member)
             .map(|member| (member, false))

@@ -248,8 +248,7 @@ impl LeaderContact {
             .iter()
             .map(|contact| ManagerAddress::to(contact.node, contact.address.clone()));
         let members = state
-            .nodes
-            .values()
+            .servers()
             .filter(|peer| peer.member.is_some())
             .map(|peer| ManagerAddress::to(peer.id, moved.newest_address(peer)));
 
@@ -749,8 +748,7 @@ pub(in crate::logic::replica) fn peers_in(
     group: &Membership,
     state: &State,
 ) -> Vec<ManagerContact> {
-    let managers =
-        state.nodes.values().filter(|node| node.member.is_some_and(|m| group.contains(m)));
+    let managers = state.servers().filter(|node| node.member.is_some_and(|m| group.contains(m)));
     managers
         .map(|node| ManagerContact {
             node: node.id,

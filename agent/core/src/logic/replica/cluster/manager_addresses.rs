@@ -44,7 +44,7 @@ impl MovedManagers {
         state: &State,
         config: &Config,
     ) -> Vec<ManagerContact> {
-        let members = state.nodes.values().filter(|node| node.member.is_some());
+        let members = state.servers().filter(|node| node.member.is_some());
         let address = |node: &NodeRecord| {
             if node.id == config.node { config.address.clone() } else { self.newest_address(node) }
         };

@@ -238,5 +238,5 @@ fn other_voters<'a>(
     let votes = move |n: &&NodeRecord| {
         n.member.is_some_and(|m| group.voters.contains(&m) || group.outgoing.contains(&m))
     };
-    state.nodes.values().filter(|n| n.id != config.node).filter(votes)
+    state.servers().filter(|n| n.id != config.node).filter(votes)
 }

@@ -134,7 +134,7 @@ impl StaleMemberCheck {
             return false;
         }
         let mut members =
-            state.nodes.values().filter(|node| node.member.is_some() && node.id != config.node);
+            state.servers().filter(|node| node.member.is_some() && node.id != config.node);
         // This member tries all addresses in turn, again and again. `tried_at` is the start time of
         // its last full round. Silent members may still be booting, so give up on them only if
         // they were tried again after the timeout.

@@ -170,7 +170,7 @@ impl ClockTracker {
             })
         };
         let is_wrong = |clock: &WrongClock| clock.ahead_ms.unsigned_abs() > CLOCK_TOLERANCE_MS;
-        state.nodes.keys().filter_map(offset_of).filter(is_wrong).collect()
+        state.nodes.ids_of_servers_and_devices().filter_map(offset_of).filter(is_wrong).collect()
     }
 
     /// Aligns the cluster's time with the wall clocks of most voters. Runs on the leader before it
@@ -240,7 +240,7 @@ impl ClockTracker {
         now: Now,
     ) -> BTreeSet<NodeId> {
         self.old_date_since.retain(|node, _| state.nodes.contains_key(node));
-        for node in state.nodes.keys() {
+        for node in state.nodes.ids_of_servers_and_devices() {
             let Some(wall_ms) = self.wall_of(*node, config, now) else { continue };
             if wall_ms.saturating_add(OLD_DATE_MS) < self.reading(now.mono) {
                 self.old_date_since.entry(*node).or_insert(now.mono);
@@ -250,7 +250,7 @@ impl ClockTracker {
         }
 
         if self.awaits_time_server(state, config, raft, now) {
-            return state.nodes.keys().copied().collect();
+            return state.nodes.ids_of_servers_and_devices().copied().collect();
         }
         let is_recent = |since: u64| now.mono < since + config.timings.old_date_wait_ms;
         let recent = self.old_date_since.iter().filter(|(_, since)| is_recent(**since));

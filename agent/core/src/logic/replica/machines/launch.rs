@@ -14,7 +14,7 @@ pub(in crate::logic::replica) fn launch_request(
 ) -> Option<LaunchRequest> {
     let instance = state.instances.get(&operation)?;
     let keyring = config.keyring.as_ref()?;
-    let other_members = state.nodes.values().filter(|node| {
+    let other_members = state.servers().filter(|node| {
         node.member.is_some() && node.state == NodeState::Ready && node.id != config.node
     });
     let mut seeds = vec![config.address.clone()];

@@ -114,7 +114,8 @@ impl Replica {
             let is_asked = |node: &NodeRecord| {
                 !node.is_device() || self.state.admits(node, service, record.spec())
             };
-            let present = self.state.nodes.values().filter(|it| it.state != NodeState::Lost);
+            let present =
+                self.state.nodes.servers_and_devices().filter(|it| it.state != NodeState::Lost);
             let no_node_has_it = present
                 .zip(self.troubles())
                 .filter(|(node, _)| is_asked(node))
@@ -131,17 +132,19 @@ impl Replica {
     /// Returns the name of each node that is not lost, with the troubles that it has
     /// reported. Only the leader knows those of other nodes.
     pub(super) fn troubles(&self) -> impl Iterator<Item = (&String, &[NodeTrouble])> {
-        self.state.nodes.values().filter(|node| node.state != NodeState::Lost).map(|node| {
-            let troubles = match node.id == self.config.node {
-                true => Some(self.contact.troubles.list()),
-                false => self
-                    .leading
-                    .as_ref()
-                    .and_then(|leading| leading.troubles.get(&node.id))
-                    .map(Vec::as_slice),
-            };
-            (&node.name, troubles.unwrap_or_default())
-        })
+        self.state.nodes.servers_and_devices().filter(|node| node.state != NodeState::Lost).map(
+            |node| {
+                let troubles = match node.id == self.config.node {
+                    true => Some(self.contact.troubles.list()),
+                    false => self
+                        .leading
+                        .as_ref()
+                        .and_then(|leading| leading.troubles.get(&node.id))
+                        .map(Vec::as_slice),
+                };
+                (&node.name, troubles.unwrap_or_default())
+            },
+        )
     }
 }
 

@@ -116,7 +116,7 @@ impl Replica {
 
         // A Raft member needs the other members to hold an election if the leader fails.
         if self.raft.is_member() {
-            for node in self.state.nodes.values() {
+            for node in self.state.servers() {
                 if node.member.is_some() && node.state != NodeState::Lost {
                     peers.insert(node.id, node.address.clone());
                 }

@@ -90,7 +90,7 @@ impl Replica {
                 has_released(*it, &task.number) || !self.state.may_call_task(*it, task)
             };
             !task.should_run
-                && self.state.nodes.keys().all(is_silent)
+                && self.state.nodes.ids_of_servers_and_devices().all(is_silent)
                 && self.state.is_task_leaving(task)
         };
         let tasks = self.state.tasks.on(node).filter(is_released).map(|task| task.number);

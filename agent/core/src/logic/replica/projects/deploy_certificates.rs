@@ -108,7 +108,7 @@ fn deploy_task_config(order: &TaskOrder, state: &State, config: &Config) -> Opti
     // Once the whole cluster runs a release that can do so, the task's node sends it a Unix signal
     // whenever it must poll at once.
     let gets_poll_signals = state.allows(levels::POLL_SIGNALS);
-    let raft_members = state.nodes.values().filter(|node| node.member.is_some());
+    let raft_members = state.servers().filter(|node| node.member.is_some());
     Some(DeployOrder {
         source,
         is_signalled: gets_poll_signals,

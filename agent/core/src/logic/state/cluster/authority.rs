@@ -208,7 +208,7 @@ impl State {
         if let Some(fleet) = &mut self.fleet {
             fleet.statements.retain(|statement| statement.ca.0 == self.ca);
         }
-        for node in self.nodes.values_mut() {
+        for node in self.nodes.servers_and_devices_mut() {
             node.certificate_status = CertificateStatus::default();
         }
         let left_behind = [not_ready, self.forget_admins_of_old_ca()].concat();

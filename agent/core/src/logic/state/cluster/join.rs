@@ -154,7 +154,7 @@ impl State {
             joiner.name = self.name_for_new_device(credential, &joiner);
         } else {
             self.free_name_of_lost(&joiner.name);
-            if self.nodes.values().any(|node| node.name == joiner.name) {
+            if self.nodes.servers_and_devices().any(|node| node.name == joiner.name) {
                 joiner.name = name_with_id_suffix(&joiner.name, joiner.id);
             }
         }
@@ -181,7 +181,7 @@ impl State {
             );
             return Err(CommandOutcome::refused("removed", reason));
         }
-        if self.nodes.values().any(|node| node.public_key == joiner.public_key) {
+        if self.nodes.servers_and_devices().any(|node| node.public_key == joiner.public_key) {
             return Err(CommandOutcome::refused("taken", "another node has this key".into()));
         }
         // Devices and servers have separate limits, so that devices never keep a server out.

@@ -278,8 +278,7 @@ impl State {
     pub(in crate::logic::state) fn cap_awaited_nodes(&mut self, desired_nodes: u32) {
         let Some(origin) = &mut self.origin else { return };
         let ready = self
-            .nodes
-            .values()
+            .servers()
             .filter(|node| node.state == NodeState::Ready && !node.is_device())
             .count() as u32;
         let awaited = desired_nodes.min(origin.awaited_nodes);

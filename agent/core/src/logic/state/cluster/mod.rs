@@ -14,6 +14,7 @@ pub(super) mod leader_history;
 mod memory;
 pub(super) mod missing;
 pub(super) mod node_description;
+pub(super) mod node_table;
 pub(super) mod recovery;
 pub(super) mod relocation;
 pub(super) mod restore;

@@ -49,8 +49,9 @@ impl State {
         }
 
         // If another node has the name, add a suffix, or retain the suffix that this node has.
-        let is_taken =
-            |name: &str| self.nodes.values().any(|other| other.id != node.id && other.name == name);
+        let is_taken = |name: &str| {
+            self.nodes.servers_and_devices().any(|other| other.id != node.id && other.name == name)
+        };
         let has_suffix = node.name.strip_prefix(name).is_some_and(|rest| rest.starts_with('-'));
         let name = if !is_taken(name) {
             name.to_owned()

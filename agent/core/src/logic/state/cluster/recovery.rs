@@ -35,7 +35,7 @@ impl State {
         }
 
         // Dissolve the old Raft group, and make this node the only member.
-        for node in self.nodes.values_mut() {
+        for node in self.nodes.servers_and_devices_mut() {
             (node.member, node.has_joined_raft) = (None, false);
         }
         if let Some(node) = self.nodes.get_mut(&survivor_id) {

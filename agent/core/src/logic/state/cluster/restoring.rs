@@ -58,7 +58,7 @@ impl State {
             Some("it is a restore drill already; to delete it, run `disco destroy` in its folder")
         } else if was_restored {
             Some("it was restored from another backup")
-        } else if self.nodes.len() > 1 || self.instances.len() > 1 {
+        } else if self.nodes.servers_and_devices().len() > 1 || self.instances.len() > 1 {
             Some("it has more than one node")
         } else if has_user_data {
             Some("it has services, secrets or volumes of its own")

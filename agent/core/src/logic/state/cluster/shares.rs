@@ -36,7 +36,8 @@ impl State {
     /// not enforced.
     pub(crate) fn share_notes(&self) -> impl Iterator<Item = String> {
         let mut nodes_by_share: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-        for node in self.nodes.values().filter(|node| node.offer().configured.is_set()) {
+        for node in self.nodes.servers_and_devices().filter(|node| node.offer().configured.is_set())
+        {
             let uncapped_warning = ", but tasks can take more: the runner is too old, or has no control group \
                         (v2) with these controllers";
             let ShareOffer { configured: share, problem: trouble, .. } = node.offer();
@@ -49,7 +50,7 @@ impl State {
     }
 
     pub(crate) fn share_problems(&self) -> impl Iterator<Item = Problem> {
-        let full = self.nodes.values().filter(|node| node.offer().problem.is_full);
+        let full = self.nodes.servers_and_devices().filter(|node| node.offer().problem.is_full);
         full.filter_map(|node| {
             Some(Problem::NodeShareFull {
                 node: node.name.clone(),

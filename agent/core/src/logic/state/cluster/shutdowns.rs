@@ -40,7 +40,7 @@ impl State {
         if boot.is_none() && has_announced(node) && self.is_majority_shut_down() {
             for peer in self
                 .nodes
-                .values_mut()
+                .servers_and_devices_mut()
                 .filter(|peer| peer.state != NodeState::Lost && !peer.is_device())
             {
                 peer.shutdown.get_or_insert(PlannedShutdown::Presumed);
@@ -54,7 +54,7 @@ impl State {
 
     /// Whether so many managers have announced their shutdown that the rest cannot elect a leader.
     fn is_majority_shut_down(&self) -> bool {
-        let managers = || self.nodes.values().filter(|node| node.member.is_some());
+        let managers = || self.servers().filter(|node| node.member.is_some());
         2 * managers().filter(|node| has_announced(node)).count() >= managers().count()
     }
 }

@@ -31,7 +31,8 @@ impl State {
     /// member that is not lost was added after their loss.
     pub(crate) fn stranded_nodes(&self) -> impl Iterator<Item = &NodeRecord> {
         // Member ids only grow, so it is enough to compare the lowest one.
-        let reachable_nodes = self.nodes.values().filter(|node| node.state != NodeState::Lost);
+        let reachable_nodes =
+            self.nodes.servers_and_devices().filter(|node| node.state != NodeState::Lost);
         let oldest_member = reachable_nodes.filter_map(|node| node.member).min();
         // For each lost node, `lost_before` has the next unused member id at the time of its loss.
         self.lost_before.iter().flatten().filter_map(move |(id, next_member_at_loss)| {

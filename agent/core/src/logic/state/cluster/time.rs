@@ -194,7 +194,7 @@ impl State {
             .flat_map(|lineage| lineage.divergences.values_mut())
             .for_each(|(at, _)| set_back.correct(at));
         nodes
-            .values_mut()
+            .servers_and_devices_mut()
             .flat_map(|node| [&mut node.joined_ms, &mut node.since_ms])
             .for_each(|at| set_back.correct(at));
         instances

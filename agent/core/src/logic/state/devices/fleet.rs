@@ -166,7 +166,7 @@ impl<'a> Assessor<'a> {
             state.allows(levels::TURNS) && state.has_devices_for(&service.name, service.spec());
         let empty = Tally { forgives_one, ..Tally::default() };
         let mut fleet = Fleet { devices: Vec::new(), newest: empty, former: empty };
-        for node in state.nodes.values() {
+        for node in state.nodes.servers_and_devices() {
             let Some(device) = self.device(service, node) else { continue };
             let is_newest = device.version == service.version;
             let tally = if is_newest { &mut fleet.newest } else { &mut fleet.former };

@@ -27,7 +27,7 @@ use disco_model::{base::ids::NodeId, cluster::node::NodeRecord};
 impl State {
     /// The managers and workers, in the order of their ids.
     pub fn servers(&self) -> impl Iterator<Item = &NodeRecord> + Clone {
-        self.nodes.values().filter(|node| !node.is_device())
+        self.nodes.servers_and_devices().filter(|node| !node.is_device())
     }
 
     /// The ids of `servers`.
@@ -37,7 +37,7 @@ impl State {
 
     /// The devices, in the order of their ids.
     pub fn devices(&self) -> impl Iterator<Item = &NodeRecord> + Clone {
-        self.nodes.values().filter(|node| node.is_device())
+        self.nodes.servers_and_devices().filter(|node| node.is_device())
     }
 
     /// Whether the cluster has a single server, whatever devices it has.

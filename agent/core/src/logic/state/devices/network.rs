@@ -4,7 +4,7 @@
 //! that has no other device and no unrelated service. So the tables cannot name another device, do
 //! not change with other devices, and take no longer to compute in a large fleet.
 
-use crate::logic::state::{State, TaskTable};
+use crate::logic::state::{NodeTable, State, TaskTable};
 use disco_model::{
     base::ids::NodeId,
     cluster::node::{NodeRecord, NodeState},
@@ -56,7 +56,7 @@ impl State {
             tasks.insert(task);
         }
 
-        let mut nodes = BTreeMap::new();
+        let mut nodes = NodeTable::default();
         for server in self.indexed_servers() {
             nodes.insert(server.id, server.clone());
             for task in self.tasks.on(server.id) {
@@ -144,7 +144,8 @@ impl State {
     /// entry in the address book.
     pub(crate) fn indexed_servers(&self) -> impl Iterator<Item = &NodeRecord> {
         let indexed = self.addresses.iter().flat_map(|book| book.nodes());
-        let unindexed = self.addresses.is_none().then(|| self.nodes.keys().copied());
+        let unindexed =
+            self.addresses.is_none().then(|| self.nodes.ids_of_servers_and_devices().copied());
         let ids = indexed.chain(unindexed.into_iter().flatten());
         ids.filter_map(|id| self.nodes.get(&id)).filter(|node| !node.is_device())
     }

@@ -59,7 +59,8 @@ impl State {
         release.programs.extend(programs);
         (release.number, release.within_s) = (number, within_s);
 
-        for program in self.nodes.values_mut().filter_map(|node| node.program.as_mut()) {
+        for program in self.nodes.servers_and_devices_mut().filter_map(|node| node.program.as_mut())
+        {
             program.failure = None;
             program.is_behind = release.is_behind(&program.architecture, &program.sha256);
         }

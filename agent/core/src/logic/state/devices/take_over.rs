@@ -7,7 +7,7 @@
 //! it returns.
 
 use super::TAKE_OVER_FIRST;
-use crate::logic::state::{ClusterBackup, State, apply::CommandOutcome};
+use crate::logic::state::{ClusterBackup, NodeTable, State, apply::CommandOutcome};
 use disco_model::{
     base::{
         ids::{NodeId, TaskNumber},
@@ -15,12 +15,12 @@ use disco_model::{
     },
     cluster::{
         fleet::{DeviceVolumes, FleetRecord},
-        node::{NodeRecord, NodeState},
+        node::NodeState,
     },
     services::task::TaskRecord,
     volumes::volume::VolumeRecord,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// A restore skips this many numbers of tasks and of volumes, which the old cluster may have given
 /// out after the backup.
@@ -45,7 +45,7 @@ impl ClusterBackup {
         if newer.devices().next().is_none() {
             return;
         }
-        state.nodes.extend(newer.devices().map(|device| (device.id, device.clone())));
+        newer.devices().for_each(|device| state.nodes.insert(device.id, device.clone()));
         state.addresses.clone_from(&newer.addresses);
         state.last_task = state.last_task.max(newer.last_task);
         for task in newer.tasks.values().filter(|task| newer.is_device(task.node)) {
@@ -88,11 +88,11 @@ impl State {
     /// the age of the backup. Call this once the state has the backup's tasks and volumes.
     pub(in crate::logic::state) fn restore_devices(
         &mut self,
-        old_nodes: BTreeMap<NodeId, NodeRecord>,
+        old_nodes: NodeTable,
         fleet: Option<Box<FleetRecord>>,
         age_ms: u64,
     ) {
-        for mut device in old_nodes.into_values().filter(NodeRecord::is_device) {
+        for mut device in old_nodes.servers_and_devices().filter(|node| node.is_device()).cloned() {
             if device.state != NodeState::Lost {
                 (device.state, device.since_ms) = (NodeState::Lost, self.stamp_ms);
             }

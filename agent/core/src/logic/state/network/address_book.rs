@@ -4,13 +4,12 @@
 //! which its tasks (replicas) get theirs. Addresses and blocks are stored as offsets into the
 //! range, so they stay valid if the range changes.
 
-use crate::logic::state::TaskTable;
+use crate::logic::state::{NodeTable, TaskTable};
 use disco_model::{
     base::{
         ids::{NodeId, TaskNumber},
         limits::FORMER_ADDRESSES_MAX,
     },
-    cluster::node::NodeRecord,
     network::table::{BLOCK_MASK, BLOCKS, Ipv4Address},
     services::service::service_of_one_off,
 };
@@ -152,9 +151,10 @@ impl AddressBook {
 
     /// Assigns addresses to new servers, and frees those of removed ones. Addresses are assigned
     /// round-robin, so that a freed address is reused as late as possible.
-    pub(super) fn set_nodes(&mut self, nodes: &BTreeMap<NodeId, NodeRecord>) {
+    pub(super) fn set_nodes(&mut self, nodes: &NodeTable) {
         self.nodes.retain(|node, _| nodes.get(node).is_some_and(|node| !node.is_device()));
-        for (node, record) in nodes {
+        for record in nodes.servers_and_devices() {
+            let node = &record.id;
             if record.is_device() || self.nodes.contains_key(node) {
                 continue;
             }

@@ -107,7 +107,7 @@ impl State {
             self.services.values().filter_map(|service| service.spec().external.as_deref());
         let taken: BTreeSet<Ipv4Address> = self
             .nodes
-            .values()
+            .servers_and_devices()
             .map(|node| node.address.as_str())
             .chain(external_addresses)
             .filter_map(range_of)
@@ -126,7 +126,7 @@ impl State {
         &self,
         range: Ipv4Address,
     ) -> impl Iterator<Item = &NodeRecord> {
-        self.nodes.values().filter(move |node| range_of(&node.address) == Some(range))
+        self.nodes.servers_and_devices().filter(move |node| range_of(&node.address) == Some(range))
     }
 
     /// The tasks that restart if the cluster gets this range.

@@ -295,7 +295,7 @@ impl State {
     /// Whether any node has an address other than loopback. If none has, the cluster is a local one
     /// on a single machine.
     pub(crate) fn has_non_loopback_nodes(&self) -> bool {
-        self.nodes.values().any(|node| ip_of(node).is_none_or(|ip| !ip.is_loopback()))
+        self.nodes.servers_and_devices().any(|node| ip_of(node).is_none_or(|ip| !ip.is_loopback()))
     }
 }
 
@@ -471,8 +471,7 @@ impl State {
     /// admitted anyway.
     fn admit_nodes_to_closed_ports(&self, node: NodeId, table: &mut LinkTable) {
         table.node_hosts = self
-            .nodes
-            .values()
+            .servers()
             .filter(|peer| peer.id != node && peer.is_trusted())
             .filter(|peer| !ip_of(peer).is_some_and(is_private_caller))
             .map(|peer| host_of(peer).to_owned())

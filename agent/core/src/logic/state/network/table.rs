@@ -142,7 +142,7 @@ impl State {
             .flat_map(|member| &member.task_addresses)
             .map(|task_address| task_address.node)
             .collect();
-        self.nodes.values().filter_map(move |peer| {
+        self.nodes.servers_and_devices().filter_map(move |peer| {
             let is_needed =
                 (has_public_service && !peer.is_device()) || nodes_with_tasks.contains(&peer.id);
             if peer.id == node || !is_needed {

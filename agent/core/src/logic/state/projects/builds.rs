@@ -203,7 +203,7 @@ impl State {
                 codec::fingerprint(format!("{}{}", request.project, node.id).as_bytes());
             (has_build_label, is_worker, memory_gib, tie_breaker)
         };
-        let best = self.nodes.values().filter(can_build).max_by_key(rank);
+        let best = self.nodes.servers_and_devices().filter(can_build).max_by_key(rank);
         best.ok_or_else(|| self.no_build_node_message(request, options))
     }
 
@@ -214,7 +214,7 @@ impl State {
         let memory = options.memory.map(|memory| format!(", {} of memory", size(memory)));
         let needs: String = labels.chain(memory).collect();
         let architecture = bounded(&request.architecture, NAME_BYTES_MAX);
-        let has_volunteers = self.nodes.values().any(NodeRecord::is_volunteer);
+        let has_volunteers = self.nodes.servers_and_devices().any(NodeRecord::is_volunteer);
         let untrusted_note = match (has_volunteers, self.devices().next().is_some()) {
             (true, true) => " (volunteers and devices do not build)",
             (true, false) => " (volunteers do not build)",
@@ -322,7 +322,7 @@ impl State {
     /// cluster.
     fn architectures_of_nodes(&self, filter: &dyn Fn(&NodeRecord) -> bool) -> Architectures {
         self.nodes
-            .values()
+            .servers_and_devices()
             .filter(|node| !self.is_leaving(node) && filter(node))
             .filter_map(|node| node.architecture.clone())
             .collect()

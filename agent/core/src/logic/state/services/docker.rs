@@ -145,7 +145,7 @@ impl State {
     /// Returns a problem for each node that is not lost and cannot reach its Docker, and for each
     /// service whose Docker container cannot be reached.
     pub fn docker_problems(&self) -> impl Iterator<Item = Problem> {
-        let alive = self.nodes.values().filter(|node| node.state != NodeState::Lost);
+        let alive = self.nodes.servers_and_devices().filter(|node| node.state != NodeState::Lost);
         let silent = alive.filter_map(|node| {
             let docker = node.docker.as_ref()?;
             Some(Problem::DockerSilent {
@@ -228,7 +228,7 @@ impl State {
     fn search(&self, target: &DockerTarget) -> Search<'_> {
         let mut matches = Vec::new();
         let mut is_watched = false;
-        for node in self.nodes.values() {
+        for node in self.nodes.servers_and_devices() {
             if !may_have(node, target) {
                 continue;
             }
@@ -296,8 +296,10 @@ impl State {
         }
         // This node watches no Docker daemon. Accept it only if there is no better node, so that
         // the service still runs, as it did in the releases that could not watch one.
-        let has_better_node =
-            self.nodes.values().any(|other| other.docker.is_some() && has_labels(other, spec));
+        let has_better_node = self
+            .nodes
+            .servers_and_devices()
+            .any(|other| other.docker.is_some() && has_labels(other, spec));
         !has_better_node
     }
 }

@@ -339,7 +339,7 @@ impl State {
         let desired = self.desired_replicas(service) as usize;
         let eligible = || {
             self.nodes
-                .values()
+                .servers_and_devices()
                 .filter(|it| self.takes_tasks(it) && self.may_run(it, &service.name, spec))
         };
         if desired == 0 || !eligible().any(|it| it.id == node && !it.is_volunteer()) {

@@ -342,7 +342,7 @@ impl State {
     /// older program.
     pub(crate) fn all_members_support(&self, level: u32) -> bool {
         self.allows(level)
-            && self.nodes.values().all(|node| node.member.is_none() || node.feature_level >= level)
+            && self.servers().all(|node| node.member.is_none() || node.feature_level >= level)
     }
 
     /// Trims a node's task report to the part that the state stores. Its size is bounded, and

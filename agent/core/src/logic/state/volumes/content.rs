@@ -239,7 +239,8 @@ impl State {
             folder.services = services;
             let has_files =
                 |node: &NodeId| self.content_at(*node, path).is_some_and(|it| it.has_files);
-            let nodes: Vec<NodeId> = self.nodes.keys().copied().filter(has_files).collect();
+            let nodes: Vec<NodeId> =
+                self.nodes.ids_of_servers_and_devices().copied().filter(has_files).collect();
             if !nodes.is_empty() {
                 folder.nodes = nodes;
             }

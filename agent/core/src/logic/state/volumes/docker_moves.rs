@@ -142,7 +142,8 @@ impl State {
         for (project, moved) in self.docker_moves() {
             // If the move's node is unknown, as after a restore, any server may have the old
             // containers.
-            let node_of_move = self.nodes.keys().find(|id| id.to_string() == moved.node);
+            let node_of_move =
+                self.nodes.ids_of_servers_and_devices().find(|id| id.to_string() == moved.node);
             let was_on_other_node = node_of_move.is_some_and(|id| *id != node);
             let docker_has_newest_data = !moved.phase.is_at_disco();
             if was_on_other_node || docker_has_newest_data {

@@ -452,7 +452,7 @@ impl State {
         // A per-node volume may be restored after its node has gone.
         let is_known = self.volume(name).is_some()
             || self.repositories().any(|(_, repository)| repository.volume_name() == name)
-            || self.nodes.values().any(|node| per_node::belongs_to(name, &node.name));
+            || self.nodes.servers_and_devices().any(|node| per_node::belongs_to(name, &node.name));
         let is_per_node = self.allows(levels::DEVICES) && is_known;
         let plain = if is_per_node { per_node::declared_name(name) } else { name };
         is_name(&project.short_name(plain)) && !is_reserved

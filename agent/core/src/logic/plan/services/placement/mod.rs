@@ -85,7 +85,8 @@ impl<'a> FreeCapacity<'a> {
     /// Computes the free resources of each node that accepts tasks, from the replicated state
     /// alone.
     pub fn new(state: &'a State) -> FreeCapacity<'a> {
-        let available_nodes = state.nodes.values().filter(|record| state.takes_tasks(record));
+        let available_nodes =
+            state.nodes.servers_and_devices().filter(|record| state.takes_tasks(record));
         // A volume restricts its services to one node, unless every node has its own instance of
         // it.
         let single_node_volumes = state.volumes().filter(|(name, _)| !state.is_on_each_node(name));

@@ -34,7 +34,7 @@ impl<'a> ServicePlan<'a> {
 
         // Choose among the nodes that have been stable for a while.
         let mut stable_capacity = capacity.clone();
-        for &node in state.nodes.keys() {
+        for &node in state.nodes.ids_of_servers_and_devices() {
             if !observed.stability.is_steady(node, now.mono) {
                 stable_capacity.exclude_node(node);
             }

@@ -15,7 +15,7 @@ impl<'a> ServicePlan<'a> {
         let spec = self.service.spec();
         let mut eligible: Vec<&NodeRecord> = state
             .nodes
-            .values()
+            .servers_and_devices()
             .filter(|node| state.takes_tasks(node) && state.may_run(node, &self.service.name, spec))
             .collect();
         self.stop_tasks_outside(&eligible);

@@ -312,7 +312,7 @@ fn cleanup_command(input: &PlanInput, task: &TaskRecord) -> Option<Command> {
     let is_rescheduled = || {
         state.spec_of(task).is_some_and(|spec| {
             spec.schedule.is_some()
-                && state.nodes.values().any(|it| {
+                && state.nodes.servers_and_devices().any(|it| {
                     state.takes_tasks(it)
                         && state.admits(it, &task.service, spec)
                         && state.suits(it, spec)

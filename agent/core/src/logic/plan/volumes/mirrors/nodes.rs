@@ -188,7 +188,7 @@ pub(super) fn choose(
     let mut reason = "no other node is ready".to_owned();
     let is_other = |node: &&NodeRecord| node.id != group[0].volume.node && Some(node.id) != except;
     let mut candidates: Vec<&NodeRecord> = Vec::new();
-    for node in state.nodes.values().filter(is_other) {
+    for node in state.servers().filter(is_other) {
         if state.takes_tasks(node) && input.is_alive_and_reachable(node) {
             match check(state, group, node) {
                 Ok(()) => candidates.push(node),

@@ -776,13 +776,13 @@ fn unmet_mirror_requirements(
 
     let writer = state.volume(name).and_then(|volume| state.nodes.get(&volume.node));
     let mut missing = Vec::from_iter(writer.and_then(|node| check(node).err()));
-    if missing.is_empty() && state.nodes.values().filter(|node| check(node).is_ok()).count() < 2 {
+    if missing.is_empty() && state.servers().filter(|node| check(node).is_ok()).count() < 2 {
         missing.push("it needs two nodes that can mirror".into());
-        missing.extend(state.nodes.values().filter_map(|node| check(node).err()).take(3));
+        missing.extend(state.servers().filter_map(|node| check(node).err()).take(3));
     }
     // Managers are the members of the Raft group. With fewer than three, the loss of one leaves no
     // majority that could decide on a takeover.
-    let manager_count = state.nodes.values().filter(|node| node.member.is_some()).count();
+    let manager_count = state.servers().filter(|node| node.member.is_some()).count();
     if manager_count < 3 {
         missing.push("a takeover needs three managers".into());
     }

@@ -141,10 +141,8 @@ impl Replica {
             // of an earlier cluster, from which this one was restored.) So list all online nodes.
             // Skip devices, and "volunteer" nodes, which belong to third parties.
             RepositoryLocation::Mounted(_) => {
-                let candidates = state
-                    .nodes
-                    .values()
-                    .filter(|node| state.is_present(node.id) && node.is_trusted());
+                let candidates =
+                    state.servers().filter(|node| state.is_present(node.id) && node.is_trusted());
                 Ok(RepositoryAccess::Mounted(
                     candidates.map(|node| (node.id, node.address.clone())).collect(),
                     record.path_on_node(state.cluster, repository)?,

@@ -266,7 +266,7 @@ impl State {
         &'a self,
         service: &'a ServiceRecord,
     ) -> impl Iterator<Item = &'a NodeRecord> {
-        let lost = self.nodes.values().filter(|node| node.state == NodeState::Lost);
+        let lost = self.nodes.servers_and_devices().filter(|node| node.state == NodeState::Lost);
         lost.filter(|node| {
             self.is_expected_back(node) && self.may_run(node, &service.name, service.spec())
         })

@@ -98,7 +98,7 @@ impl State {
         match (service.spec().replicas, service.manual_replicas) {
             (Replicas::EveryNode, _) => self
                 .nodes
-                .values()
+                .servers_and_devices()
                 .filter(|n| self.takes_tasks(n) && self.may_run(n, &service.name, service.spec()))
                 .filter(|n| self.version_for(service, n.id).is_some())
                 .count() as u32,

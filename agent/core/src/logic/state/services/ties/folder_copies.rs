@@ -146,7 +146,7 @@ impl State {
     /// system. Each comes with the measurement of its copy, or `None` if that is not measured yet.
     pub(crate) fn copies_of_folder(&self, path: &str) -> BTreeMap<NodeId, Option<FolderCopy>> {
         let mut copies = BTreeMap::new();
-        for node in self.nodes.values() {
+        for node in self.nodes.servers_and_devices() {
             if let Some(host) = &node.host
                 && host.paths.get(path).is_some_and(|it| it.has_files && !it.is_shared)
             {

@@ -399,7 +399,7 @@ impl State {
     /// node without the service's labels has different files on purpose.
     pub(crate) fn may_have_moved(&self, service: &str, spec: &ServiceSpec, path: &str) -> bool {
         self.declared_service(service).is_some_and(|it| it.resumed_version.is_some())
-            && self.nodes.values().any(|node| {
+            && self.nodes.servers_and_devices().any(|node| {
                 has_labels(node, spec)
                     && self.content_at(node.id, path).is_some_and(|it| it.has_files)
             })

@@ -74,7 +74,7 @@ impl State {
         spec: &ServiceSpec,
         is_candidate: impl Fn(&NodeId) -> bool,
     ) -> Option<NodeId> {
-        let candidates = self.nodes.values().filter(|node| {
+        let candidates = self.nodes.servers_and_devices().filter(|node| {
             is_candidate(&node.id) && self.takes_tasks(node) && self.may_run(node, service, spec)
         });
         candidates.min_by_key(|node| node.joined_ms).map(|node| node.id)
@@ -147,7 +147,7 @@ impl State {
             nodes.extend(self.first_homes().unwrap_or_default());
             self.set_homes(&name, BTreeSet::from_iter(nodes).into_iter().collect());
         }
-        for node in Vec::from_iter(self.nodes.keys().copied()) {
+        for node in Vec::from_iter(self.nodes.ids_of_servers_and_devices().copied()) {
             self.note_written_folders(node);
         }
     }

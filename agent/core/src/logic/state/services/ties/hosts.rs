@@ -48,7 +48,7 @@ impl State {
             node.is_trusted()
                 && node.host.as_ref().is_some_and(|host| host.name.eq_ignore_ascii_case(name))
         };
-        self.nodes.values().filter(has_name).map(|node| node.id).collect()
+        self.servers().filter(has_name).map(|node| node.id).collect()
     }
 
     /// Returns what the node last reported about `path`, or `None` if it has not reported on it.

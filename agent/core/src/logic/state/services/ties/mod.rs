@@ -144,7 +144,8 @@ impl State {
     /// device name.
     fn device_tie(&self, device: &str, report_of: PathLookup) -> Option<PlacementConstraint> {
         let has_device = |node: &NodeId| report_of(*node, device).is_some_and(|it| it.has_files);
-        let nodes: Vec<NodeId> = self.nodes.keys().copied().filter(has_device).collect();
+        let nodes: Vec<NodeId> =
+            self.nodes.ids_of_servers_and_devices().copied().filter(has_device).collect();
         (!nodes.is_empty()).then(|| PlacementConstraint {
             kind: ConstraintKind::Device,
             name: device.into(),

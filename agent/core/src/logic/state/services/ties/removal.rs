@@ -113,7 +113,11 @@ impl State {
         if node.host.as_ref().is_some_and(|host| host.written.contains(path)) {
             return !specs.any(|spec| spec.is_on_each_node(path));
         }
-        if self.nodes.values().any(|other| self.has_equally_good_copy(other, node, path)) {
+        if self
+            .nodes
+            .servers_and_devices()
+            .any(|other| self.has_equally_good_copy(other, node, path))
+        {
             return false;
         }
         // The only copy matters if a service still mounts it.

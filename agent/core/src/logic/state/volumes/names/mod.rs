@@ -211,7 +211,8 @@ impl State {
                 || self.check_takes_disks(candidate.id, 1).is_ok();
             is_wanted && self.takes_tasks(candidate) && has_room_for_disk
         };
-        let suitable = self.nodes.values().filter(is_suitable).map(|candidate| candidate.id);
+        let suitable =
+            self.nodes.servers_and_devices().filter(is_suitable).map(|candidate| candidate.id);
         let Some(node) = suitable.min_by_key(|node| self.volumes_on(*node).count()) else {
             let reason =
                 "the volume needs a node that takes tasks; `disco node ls` lists the nodes";

@@ -60,7 +60,7 @@ impl State {
 
     /// Returns the node to which the per-node volume `name` belongs.
     pub(super) fn node_of_name(&self, name: &str) -> Option<&NodeRecord> {
-        self.nodes.values().find(|node| per_node::belongs_to(name, &node.name))
+        self.nodes.servers_and_devices().find(|node| per_node::belongs_to(name, &node.name))
     }
 
     /// Refuses to put the volume `name` on `node` if it is the per-node volume of another node.
