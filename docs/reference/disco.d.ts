@@ -635,6 +635,7 @@ interface ServiceSpec {
    * Defaults: `order` "start-first" unless the service has a volume, `parallel` 1, `deadline` 5 min. A failed update goes back, unless its
    * image has run on a volume; `rollback: true` allows that too (docs/concepts/updates.md).
    * `only`, like "ring=test", sends this version only to the devices with that label (docs/reference/devices.md).
+   * `monitor` (30 s): for how long a new task must run without a crash on the first device, before the other devices get it.
    */
   update?: { order?: "start-first" | "stop-first"; parallel?: number; rollback?: boolean; deadline?: Duration; before?: (string | Secret)[]; only?: string; monitor?: Duration };
 }

@@ -528,8 +528,8 @@ coded! {
             "service {service}: the update failed on {node}: {why}; `disco service restart {service}` \
              tries again",
 
-        /// A task on a device is in a crash loop, cannot start, or does not get ready. The other
-        /// devices are not affected.
+        /// A global service's task [on one device](docs/reference/devices.md#a-fault-of-one-device)
+        /// is in a crash loop, cannot start, or does not get ready. `disco up` tries again there.
         DownOnDevice = "down_on_device" { service: String, node: String, why: String, since_ms: u64 } => {
             format!(
                 "service {service} is down on {node} since {}: {why}; `disco logs {service} --node \
@@ -543,8 +543,8 @@ coded! {
         DownloadStalled = "download_stalled" { service: String, node: String, why: String } =>
             "service {service}: the download on {node} makes no progress: {why}",
 
-        /// A device lacks an update, and cannot upgrade to the release of Disco that it needs for
-        /// that. It keeps its tasks.
+        /// A device lacks an update, and cannot [upgrade](docs/reference/devices.md#upgrades) to
+        /// the release of Disco that it needs for that. It keeps its tasks.
         DeviceTooOld = "device_too_old" { node: String, why: String } =>
             "device {node} gets no updates until it runs the cluster's release: {why}; run `disco upgrade`",
 

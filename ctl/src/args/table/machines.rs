@@ -285,6 +285,9 @@ together are restored only if all of them can be.
 The volumes of a device and those of global services need --to. NODE may then also be a removed device, or the name that the
 replacement has taken over. What the replacement has written to such volumes goes to the trash.
 
+A device's replacement also gets its versions of the services, and those of its labels that the replacement lacks. That works for
+a device without volumes too.
+
 A restored database lacks the migrations that finished after its backup began, so Disco runs those migrations again.
 
 The exit status is 1 if a volume could not be restored, if a service fails to start, or if a repeated database migration still
