@@ -375,3 +375,51 @@ fn scaling_a_compose_service_keeps_its_task_unless_a_chosen_host_name_changes() 
         }
     }
 }
+
+/// A service that mounts `source` at /data.
+fn storing_in(source: &str) -> ServiceSpec {
+    let mut spec = with("a", &[source]);
+    spec.container.as_mut().expect("it has one").mounts[0].path = "/data".into();
+    spec
+}
+
+#[test]
+fn a_rename_is_advised_only_for_the_one_volume_that_leads_to_a_new_one() {
+    let mut cluster = running(storing_in("a"));
+    cluster.run("db", storing_in("b"));
+    for (of_db, renames) in [("d", 2), ("c", 0)] {
+        let services = [("web".into(), storing_in("c")), ("db".into(), storing_in(of_db))].into();
+        let declaration = Declaration { services, ..Declaration::default() };
+        let changes = plan::changes(
+            &cluster.state,
+            &ProjectName::FIRST,
+            &declaration,
+            &Default::default(),
+            false,
+        );
+        let plan: String = changes.into_iter().map(|change| change.detail()).collect();
+        let count = |text| plan.matches(text).count();
+        assert_eq!(
+            (count("LEAVES this data behind"), count("disco volume rename")),
+            (2, renames),
+            "{plan}"
+        );
+    }
+}
+
+#[test]
+fn a_folder_holds_data_even_if_the_tasks_that_ran_with_it_are_gone() {
+    let in_folder = |path| ServiceSpec { replicas: Replicas::EveryNode, ..storing_in(path) };
+    for has_run in [false, true] {
+        let mut cluster = Cluster::new(1);
+        cluster.set("web", in_folder("/srv/x"));
+        if has_run {
+            cluster.settle();
+            cluster.apply(Command::ServiceRemove("web".into()));
+            cluster.settle();
+            cluster.set("web", in_folder("/srv/x"));
+        }
+        let plan = planned(&cluster, in_folder("/srv/y"));
+        assert_eq!(plan.contains("LEAVES this data behind"), has_run, "{plan}");
+    }
+}
