@@ -9,6 +9,7 @@ use super::{
 };
 use disco_model::{
     projects::secret::SecretValue,
+    services::task::turn::StalledDownload,
     services::{
         task::{ImageFetchEvent, NextImage, TaskCall, TaskNumber, TaskReport},
         task_note::TaskNote,
@@ -26,11 +27,16 @@ pub(super) struct Download {
     best_percent: u8,
     /// When the first attempt has failed that got no further than the earlier ones.
     stuck_since: Option<u64>,
-    /// See `TaskReport::stalled`.
-    pub stalled: Option<String>,
+    /// Why the download has stalled.
+    stalled: Option<String>,
 }
 
 impl Download {
+    /// Returns the value of `TaskReport::stalled`, if this download is for `version`.
+    pub(super) fn stall(&self, version: u64) -> Option<Box<StalledDownload>> {
+        Some(Box::new(StalledDownload { version, why: self.stalled.clone()? }))
+    }
+
     pub(super) fn handle_progress(&mut self, percent: u8) {
         if percent > self.best_percent {
             *self = Download { best_percent: percent, ..Download::default() };
@@ -166,7 +172,7 @@ impl NextImages {
             Phase::Fetching { percent } => report.pull_percent = Some(percent),
             Phase::Fetched => report.prefetched_version = Some(fetch.next.version),
         }
-        report.stalled = fetch.download.stalled.clone();
+        report.stalled = fetch.download.stall(fetch.next.version).or(report.stalled.take());
         if report.error.is_empty()
             && let Some(error) = fetch.error.as_ref()
         {

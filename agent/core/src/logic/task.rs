@@ -311,7 +311,7 @@ impl SupervisedTask {
             .then_some(true),
             turn: None,
             down: self.stability.down.clone(),
-            stalled: self.download.stalled.clone(),
+            stalled: self.download.stall(self.order.version),
         }
     }
 

@@ -1,6 +1,10 @@
 //! What a node reports about one of its tasks.
 
-use super::{health::Baseline, task::turn::TurnReport, task_note::TaskNote};
+use super::{
+    health::Baseline,
+    task::turn::{StalledDownload, TurnReport},
+    task_note::TaskNote,
+};
 use crate::{
     base::{exit::ProcessExit, ids::TaskNumber},
     network::table::NetworkAttachment,
@@ -83,7 +87,7 @@ pub struct TaskReport {
     /// On a device: why the download of the task's image, or of the next one, has made no progress
     /// within its deadline (feature level 15).
     #[n(27)]
-    pub stalled: Option<String>,
+    pub stalled: Option<Box<StalledDownload>>,
 }
 
 /// Changes of a file or folder beside cluster.js that the node has not brought into its volume,

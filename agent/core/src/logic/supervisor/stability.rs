@@ -64,6 +64,9 @@ impl SupervisedTask {
         self.stability.unready_since =
             is_trying.then(|| self.stability.unready_since.unwrap_or(now));
 
+        if self.cannot_start() || self.is_late(now) {
+            self.stability.steady_since = None;
+        }
         let has_finished =
             matches!(self.phase, TaskPhase::Ended { failed: false } | TaskPhase::Asleep { .. });
         if has_finished || self.stability.recovers_at().is_some_and(|at| at <= now) {

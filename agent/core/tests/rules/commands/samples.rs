@@ -46,7 +46,9 @@ use disco_model::{
         service_record::{LateStep, Rollout},
         task::{
             ProcessExit, TaskNumber, TaskReport, TaskState, WithheldFiles,
-            turn::{NewTask, TurnChange, TurnPart, TurnReport, TurnStage, WayBack},
+            turn::{
+                NewTask, StalledDownload, TurnChange, TurnPart, TurnReport, TurnStage, WayBack,
+            },
         },
     },
     volumes::local_part::RestartLimit,
@@ -1029,7 +1031,10 @@ fn task_seen_of_level_15() -> Command {
         let failure = Some("did not stay up".into());
         let turn = TurnReport { stage: TurnStage::Returned, failure, is_disturbed: true };
         tasks[0].turn = Some(Box::new(turn));
-        (tasks[0].down, tasks[0].stalled) = (Some("exit code 1".into()), Some("no space".into()));
+        (tasks[0].down, tasks[0].stalled) = (
+            Some("exit code 1".into()),
+            Some(Box::new(StalledDownload { version: 2, why: "no space".into() })),
+        );
     }
     command
 }

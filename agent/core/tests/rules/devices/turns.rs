@@ -7,14 +7,15 @@ use super::updates::{
 use crate::support::{cluster::Cluster, turns::Behaviour};
 use disco_core::logic::state::CommandOutcome;
 use disco_model::{
-    base::ids::NodeId,
+    base::{digest::Digest, ids::NodeId},
     command::{Command, ProjectChange},
     projects::project::ProjectName,
     services::{
         condition::Condition,
+        container::{ContainerSpec, Image},
         task::{
             TaskHold, TaskNumber, TaskRecord, TaskState,
-            turn::{TurnReport, TurnStage},
+            turn::{StalledDownload, TurnReport, TurnStage},
         },
     },
 };
@@ -227,4 +228,41 @@ fn a_replacement_gets_the_version_and_the_missing_labels_of_a_removed_device() {
     let labels = &cluster.state.nodes[&NodeId(4)].labels;
     assert_eq!(["city", "ring", "site"].map(|key| labels[key].as_str()), ["bonn", "late", "shop4"]);
     assert_eq!(programs(&cluster), "ab");
+}
+
+#[test]
+fn a_stalled_download_ends_the_wait_for_its_turn_but_not_for_a_later_version() {
+    let with_image = |program: &str| {
+        let mut spec = page(program);
+        spec.container = Some(
+            ContainerSpec::new(Image {
+                name: program.into(),
+                digest: Some(Digest::new([program.as_bytes()[0]; 32])),
+            })
+            .into(),
+        );
+        spec
+    };
+    let mut cluster = Cluster::with_devices(1);
+    cluster.run("db", page("a"));
+    cluster.run("web", with_image("a"));
+    cluster.set("web", with_image("b"));
+    cluster.set("db", page("c"));
+    settle(&mut cluster);
+    assert!(matches!(cluster.condition("db"), Condition::Progressing(_)));
+    assert_eq!(cluster.problems(), Vec::<String>::new());
+
+    let stalled =
+        StalledDownload { version: cluster.service("web").version, why: "no space".into() };
+    cluster.report_change(task_on(&cluster, 2), |report| report.stalled = Some(Box::new(stalled)));
+    settle(&mut cluster);
+    assert_eq!(["web", "db"].map(|it| cluster.condition(it)), [Condition::Ready, Condition::Ready]);
+    assert!(
+        matches!(&cluster.problems()[..], [one] if one.contains("shop2") && one.contains("no space"))
+    );
+
+    cluster.set("web", with_image("d"));
+    settle(&mut cluster);
+    assert!(matches!(cluster.condition("web"), Condition::Progressing(_)));
+    assert_eq!((programs(&cluster), programs_of(&cluster, "db")), ("a".into(), "a".into()));
 }

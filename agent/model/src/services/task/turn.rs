@@ -118,6 +118,16 @@ impl TurnStage {
     }
 }
 
+/// A download that has made no progress for `update.deadline`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct StalledDownload {
+    /// The version of the service that needs the image.
+    #[n(0)]
+    pub version: u64,
+    #[n(1)]
+    pub why: String,
+}
+
 /// What a device stores about a part, so that it can go on after a power cut.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TurnProgress {

@@ -33,7 +33,7 @@ fn task_problem(state: &State, device: &NodeRecord, task: &TaskRecord) -> Option
         let (service, node) = names();
         return Some(Problem::DownOnDevice { service, node, why, since_ms });
     }
-    let why = task.last_report.stalled.clone()?;
+    let why = state.stalled_download(task)?.to_owned();
     let (service, node) = names();
     Some(Problem::DownloadStalled { service, node, why })
 }

@@ -9,6 +9,7 @@ use crate::logic::{
 use disco_model::{
     base::ids::NodeId,
     cluster::node::{NodeRecord, NodeState},
+    projects::project::ProjectName,
     services::{
         health::WaitCondition,
         service::{Replicas, ServiceSpec},
@@ -185,12 +186,14 @@ impl<'a> Assessor<'a> {
                 device.stage = Stage::Halted;
             } else if device.is_present
                 && matches!(device.stage, Stage::Due | Stage::Vacant)
-                && let Some(dependency) = state.awaited_on_device(
-                    &service.specs[&device.version],
-                    device.node,
-                    device.stage == Stage::Vacant,
-                    |_| false,
-                )
+                && let Some(dependency) = state
+                    .awaited_on_device(
+                        &service.specs[&device.version],
+                        device.node,
+                        device.stage == Stage::Vacant,
+                        |_| false,
+                    )
+                    .or_else(|| self.awaited_by_turn(service, device.node))
             {
                 let is_brief =
                     dependency.is_updating() && !dependency.has_failed_on(device.node.id);
@@ -213,7 +216,11 @@ impl<'a> Assessor<'a> {
         let wanted = || state.tasks_on(service, node.id).filter(|task| task.should_run);
         if let Some(task) = wanted().find(|task| task.open_part().is_some_and(|it| !it.is_restart))
         {
-            let (task, stage) = (Some(task), Stage::Trying);
+            let is_stalled = self
+                .tasks_in_project(service, node)
+                .any(|it| it.open_part().is_some() && state.stalled_download(it).is_some());
+            let (task, stage) =
+                (Some(task), if is_stalled { Stage::Stalled } else { Stage::Trying });
             return Some(Device { node, is_present, version, task, stage, dependency: None });
         }
         let current =
@@ -231,8 +238,14 @@ impl<'a> Assessor<'a> {
         };
         let is_deployed = service.rollout == Rollout::Done || service.has_resumed_rollout();
         let is_stalled = || {
-            wanted().any(|task| task.last_report.stalled.is_some())
-                || (task.is_none() && wanted().next().is_some() && state.is_too_old_for_turns(node))
+            let holds_turn_up = |other: &TaskRecord| {
+                state.stalled_download(other).is_some()
+                    || (state.is_too_old_for_turns(node) && self.awaits_turn(other).is_some())
+            };
+            match task {
+                Some(task) => state.stalled_download(task).is_some(),
+                None => self.tasks_in_project(service, node).any(holds_turn_up),
+            }
         };
         let stage = match task {
             Some(task) if task.down_since_ms.is_some() && has_failed => Stage::Failed,
@@ -250,6 +263,38 @@ impl<'a> Assessor<'a> {
             None => Stage::Vacant,
         };
         Some(Device { node, is_present, version, task, stage, dependency: None })
+    }
+
+    /// Returns the wanted tasks on `node` that would share a turn with those of `service`.
+    fn tasks_in_project(
+        &self,
+        service: &ServiceRecord,
+        node: &NodeRecord,
+    ) -> impl Iterator<Item = &'a TaskRecord> + use<'a> {
+        let (state, project) = (self.state, ProjectName::from_full_name(&service.name));
+        let tasks = state.tasks.on(node.id);
+        tasks.filter(move |it| {
+            it.should_run && state.needs_turns(it.node) && project.owns(&it.service)
+        })
+    }
+
+    /// Returns the service of `task` if the task is outdated.
+    fn awaits_turn(&self, task: &TaskRecord) -> Option<&'a ServiceRecord> {
+        self.state.services.get(&task.service).filter(|it| self.state.is_outdated(it, task))
+    }
+
+    /// Returns a dependency outside the next turn of `node` for which a service of that turn waits.
+    fn awaited_by_turn(
+        &self,
+        service: &ServiceRecord,
+        node: &NodeRecord,
+    ) -> Option<&'a ServiceRecord> {
+        let state = self.state;
+        let due = Vec::from_iter(
+            self.tasks_in_project(service, node).filter_map(|it| self.awaits_turn(it)),
+        );
+        let is_in_turn = |name: &str| due.iter().any(|it| it.name == name) || name == service.name;
+        due.iter().find_map(|it| state.awaited_on_device(it.spec(), node, false, is_in_turn))
     }
 
     /// Like `does_its_work`, for one task.

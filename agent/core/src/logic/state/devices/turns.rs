@@ -54,6 +54,14 @@ impl State {
         task.open_part().is_some() || (task.should_run && self.successor_in_turn(task).is_some())
     }
 
+    /// Returns why the download has stalled that the device of `task` makes for the version which is
+    /// meant for it.
+    pub(crate) fn stalled_download<'a>(&self, task: &'a TaskRecord) -> Option<&'a str> {
+        let stalled = task.last_report.stalled.as_deref().filter(|_| task.should_run)?;
+        let meant = self.version_for(self.services.get(&task.service)?, task.node);
+        (Some(stalled.version) >= meant).then_some(&stalled.why)
+    }
+
     /// See `TaskOrder::keeps_inputs`. A device whose update to another spec has failed may keep its
     /// task for long, so a user's new secrets must reach that task.
     pub(in crate::logic::state) fn keeps_inputs(&self, task: &TaskRecord) -> bool {
@@ -242,12 +250,18 @@ impl State {
     /// Makes the task `former` wanted again in place of `failed`, whose files and volumes it has got
     /// back.
     fn return_to(&mut self, former: TaskNumber, failed: &TaskRecord) {
-        let takes_files =
-            failed.turn.as_ref().is_some_and(|part| part.takes_files && !part.is_restart);
+        let part = failed.turn.as_deref().copied().unwrap_or_default();
+        let service = self.services.get(&failed.service);
+        let is_meant =
+            service.is_some_and(|it| self.version_for(it, failed.node) <= Some(failed.version));
         let task = self.task_mut(former);
         task.should_run = true;
-        task.files_for_successor =
-            takes_files.then_some(HandOver::All).or(task.files_for_successor);
+        // Only another attempt with the same version takes the files again.
+        if part.is_restart {
+            task.files_for_successor.take_if(|it| *it == HandOver::All);
+        } else if part.takes_files && is_meant {
+            task.files_for_successor = Some(HandOver::All);
+        }
         self.forget_image_run(failed, former);
         let task = self.task_mut(failed.number);
         (task.inherits_files_from, task.files_for_successor) = (None, None);

@@ -265,6 +265,7 @@ impl State {
         let siblings = || {
             self.tasks_of(&new_task.service)
                 .filter(|task| task.should_run && task.address.is_some())
+                .filter(|task| Some(task.number) != new_task.inherits_files_from)
         };
         let taken: BTreeSet<u16> = siblings().map(|task| self.ordinal_of(task.number)).collect();
 

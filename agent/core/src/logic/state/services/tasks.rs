@@ -754,7 +754,11 @@ impl State {
         self.note_migration(service, current);
         // Record when a job has finished. A failover compares this time with that of the restored
         // backup, to decide whether the job must run again.
-        if current.state == TaskState::Exited && before.state != TaskState::Exited {
+        let is_replaced = || {
+            self.tasks.get(&current.number).is_some_and(|it| self.successor_in_turn(it).is_some())
+        };
+        if current.state == TaskState::Exited && before.state != TaskState::Exited && !is_replaced()
+        {
             self.note_finished_task(service);
             self.record_migrated_volumes(service);
         }
@@ -903,9 +907,9 @@ fn truncate_report(report: &mut TaskReport) {
     }
     report.error = bounded(&report.error, EVENT_TEXT_BYTES_MAX);
     let of_turn = report.turn.iter_mut().flat_map(|turn| &mut turn.failure);
-    let texts =
-        [&mut report.unhealthy, &mut report.written_file, &mut report.down, &mut report.stalled];
-    for text in texts.into_iter().flatten().chain(of_turn) {
+    let of_download = report.stalled.iter_mut().map(|stalled| &mut stalled.why);
+    let texts = [&mut report.unhealthy, &mut report.written_file, &mut report.down];
+    for text in texts.into_iter().flatten().chain(of_turn).chain(of_download) {
         *text = bounded(text, EVENT_TEXT_BYTES_MAX);
     }
     if let Some(imports) = &mut report.imports {

@@ -230,10 +230,7 @@ impl State {
             writer.image != old_image && (writer.service == name || may_be_same_program(writer))
         })
     }
-}
 
-/// Not frozen: replaying the log never calls these methods.
-impl State {
     /// Returns a volume on `node` that an image newer than that of `spec` has used.
     pub(crate) fn volume_with_newer_data(
         &self,
@@ -247,7 +244,10 @@ impl State {
             .find(|volume| self.first_newer_writer(name, &spec, volume).is_some())
             .map(str::to_owned)
     }
+}
 
+/// Not frozen: replaying the log never calls these methods.
+impl State {
     /// Returns the newest backup from before an image newer than that of `old` first ran on the
     /// volume.
     pub(in crate::logic::state) fn backup_before_change(

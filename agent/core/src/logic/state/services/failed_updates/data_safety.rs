@@ -12,7 +12,10 @@ use crate::logic::{
 };
 use disco_model::{
     projects::{project::ProjectName, script::Declaration},
-    services::service::ServiceSpec,
+    services::{
+        service::ServiceSpec,
+        task::{TaskRecord, turn::TurnStage},
+    },
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -165,6 +168,20 @@ impl State {
     /// update has moved the data, where `old_spec` would not find it.
     fn volumes_unsafe_for_old_spec(&self, name: &str, old_spec: &ServiceSpec) -> Vec<String> {
         let mut volumes = self.changed_volumes(name, old_spec);
+        // On a device, only a task that has failed itself gives way to an older image.
+        if let Some(service) = self.services.get(name)
+            && service.spec().update.written_rollback != Some(true)
+            && service.node_failures().next().is_none()
+        {
+            let stays = |task: &&TaskRecord| match task.last_report.turn.as_deref() {
+                Some(turn) if turn.stage == TurnStage::Stayed => turn.failure.is_none(),
+                _ => task.has_passed_turn.is_some(),
+            };
+            let staying = self.tasks_of(name).filter(|task| task.should_run).filter(stays);
+            let changed =
+                staying.filter_map(|it| self.volume_with_newer_data(name, old_spec, it.node));
+            volumes.extend(changed.take(1));
+        }
         // An update can move a container's files into a new volume, where `old_spec` would not find
         // them. Such a move clears `last_completed` (the previous working version). So if that
         // field is empty, any new volume may hold moved files.

@@ -95,7 +95,8 @@ pub(super) fn plan<'a>(
 impl<'a> Planner<'a, '_> {
     fn begin_turns(&mut self, mut turns: Vec<Turn<'a>>, capacity: &FreeCapacity<'a>) {
         // A device whose task is down cannot prove a version, so it does not go before a healthy one.
-        let healthy = turns.iter().filter(|turn| !turn.is_down() && !turn.is_stalled());
+        let healthy =
+            turns.iter().filter(|turn| !turn.is_down() && !turn.is_stalled(self.input.state));
         let with_healthy =
             BTreeSet::from_iter(healthy.flat_map(|it| &it.differences).map(|it| &it.service.name));
         turns.retain(|turn| {
@@ -176,8 +177,11 @@ impl<'a> Planner<'a, '_> {
         let is_first = !turn.is_restart && turn.differences.iter().any(|it| self.is_first(it));
         let tasks = match turn.new_tasks(self.input.state, self.assessor, capacity, is_first) {
             Ok(tasks) => tasks,
-            Err((service, reason)) => {
-                self.planned.obstacles.entry(service).or_default().insert(node, reason);
+            Err(reason) => {
+                for Difference { service, .. } in &turn.differences {
+                    let obstacles = self.planned.obstacles.entry(&service.name).or_default();
+                    obstacles.insert(node, reason.clone());
+                }
                 return;
             }
         };

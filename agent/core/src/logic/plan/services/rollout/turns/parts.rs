@@ -48,10 +48,14 @@ pub(super) fn next_turn<'a>(
         }
     }
 
-    // A requested restart does not wait for the update. It keeps the task's version.
+    // A requested restart keeps the task's version. It waits only for an update that must move the
+    // task's files into a volume.
     let mut restarts = BTreeMap::<_, Vec<_>>::new();
-    let is_requested =
-        |task: &&TaskRecord| task.should_run && task.restart_cause == Some(RestartCause::Request);
+    let is_requested = |task: &&TaskRecord| {
+        task.should_run
+            && task.restart_cause == Some(RestartCause::Request)
+            && task.files_for_successor != Some(HandOver::Volumes)
+    };
     for task in state.tasks.on(device.id).filter(is_requested) {
         let project = ProjectName::from_full_name(&task.service);
         let Some(service) = state.services.get(&task.service).filter(|it| it.manual_stop.is_none())
@@ -175,8 +179,8 @@ impl<'a> Turn<'a> {
         self.formers().any(|task| task.down_since_ms.is_some())
     }
 
-    pub(super) fn is_stalled(&self) -> bool {
-        self.formers().any(|task| task.last_report.stalled.is_some())
+    pub(super) fn is_stalled(&self, state: &State) -> bool {
+        self.formers().any(|task| state.stalled_download(task).is_some())
     }
 
     pub(super) fn has_images(&self, state: &State) -> bool {
@@ -189,14 +193,14 @@ impl<'a> Turn<'a> {
     /// Decides the part of each new task. `is_first` says that the device must watch them.
     ///
     /// # Errors
-    /// A service whose new task does not fit even without the former tasks, and the reason.
+    /// A new task does not fit even without the former tasks.
     pub(super) fn new_tasks(
         &self,
         state: &'a State,
         assessor: &Assessor,
         capacity: &FreeCapacity<'a>,
         is_first: bool,
-    ) -> Result<Vec<NewTask>, (&'a str, String)> {
+    ) -> Result<Vec<NewTask>, String> {
         let node = self.device.id;
         // The owner of a network is placed before the tasks that share it.
         let mut differences = self.differences.clone();
@@ -211,8 +215,9 @@ impl<'a> Turn<'a> {
                 (difference.service.name.as_str(), difference.version, difference.spec());
             let is_owner_added =
                 differences.iter().any(|it| Some(&*it.service.name) == spec.network_owner());
-            if !is_owner_added {
-                instead.place(name, version, spec, Some(node)).map_err(|reason| (name, reason))?;
+            // A task that only restarts has its place already.
+            if !is_owner_added && !self.is_restart {
+                instead.place(name, version, spec, Some(node))?;
             }
             let has_memory = spec.update.insists_on_start_first()
                 || !beside.measured_memory.lacks_memory_for_task(name, spec, node);
