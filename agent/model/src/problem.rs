@@ -7,6 +7,7 @@ use super::{
     base::{
         codes::coded,
         limits::SETUP_MS_MAX,
+        listing::some_of,
         units::{rough_duration, size, utc},
     },
     volumes::copy_record::restore_command,
@@ -83,7 +84,7 @@ coded! {
             format!(
                 "{} cannot reach {node} at {address}, although the leader can: open that TCP port \
                  for all nodes, in the firewalls of the servers and of their provider",
-                peers.join(", ")
+                some_of(peers)
             )
         },
 
@@ -513,7 +514,7 @@ coded! {
             if waits_for.is_empty() {
                 format!("the CA is being replaced ({stage}): run `disco ca rotate` to continue")
             } else {
-                format!("the CA is being replaced ({stage}): waiting for {}", waits_for.join(", "))
+                format!("the CA is being replaced ({stage}): waiting for {}", some_of(waits_for))
             }
         },
 

@@ -4,12 +4,11 @@ use crate::terminal::{
     names::shown,
     text::{counted, plain},
 };
+use disco_model::base::listing;
 use proto::{states::NodeState, v1};
 
 /// Overviews list the devices, or their tasks, only if there are at most this many.
 pub const LISTED_MAX: usize = 10;
-/// A sentence names at most this many devices.
-const NAMED_MAX: usize = 3;
 
 /// Returns a line like `120 devices: 97 online, 23 absent, 5 behind`, or an empty text without
 /// devices.
@@ -78,13 +77,9 @@ pub fn left_behind(service: &v1::Service) -> Vec<String> {
     lines
 }
 
-/// Joins the first few `names`, and counts the others.
+/// Joins the first few `names`, and counts the others. The result is safe for a terminal.
 pub fn some_of(names: &[String]) -> String {
-    let named = plain(&names[..names.len().min(NAMED_MAX)].join(", "));
-    match names.len().saturating_sub(NAMED_MAX) {
-        0 => named,
-        more => format!("{named} and {more} more"),
-    }
+    plain(&listing::some_of(names))
 }
 
 /// Takes the tasks of each service that runs on many devices out of `services`, and returns a line

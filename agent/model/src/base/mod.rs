@@ -11,6 +11,7 @@ pub(super) mod exit;
 pub mod ids;
 pub(super) mod ipv4_address;
 pub mod limits;
+pub mod listing;
 pub(super) mod names;
 pub mod per_node;
 pub(super) mod secret;

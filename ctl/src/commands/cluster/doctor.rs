@@ -22,13 +22,11 @@ use crate::{
         text::{Paint, plain},
     },
 };
-use disco_model::problem::Problem;
+use disco_model::{base::listing::some_of, problem::Problem};
 use disco_os::machine;
 use proto::{Spawner, states::NodeState, v1, with_timeout};
 use serde_json::{Value, json};
-use std::{
-    cmp::Ordering, collections::BTreeMap, fmt::Write as _, ops::RangeInclusive, time::Duration,
-};
+use std::{cmp::Ordering, collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
 const VERSION: &str = env!("DISCO_VERSION");
 /// The time limit for the dry run of client.js, in which a script may wait for something that never
@@ -42,8 +40,6 @@ const SAFE_CODE_PREFIXES: [&str; 8] =
 /// `SECRET_BYTES_MIN` bytes.
 const SECRET_NAMES: [&str; 4] = ["SECRET", "TOKEN", "PASSWORD", "API_KEY"];
 const SECRET_BYTES_MIN: usize = 8;
-/// A finding about many nodes names this many of them.
-const NODES_NAMED_MAX: usize = 10;
 
 #[derive(Default)]
 struct Diagnosis {
@@ -427,11 +423,7 @@ fn container_obstacles(usage: &v1::UsageReply) -> Vec<Finding> {
     }
 
     let finding = |(obstacle, nodes): (&str, Vec<&str>)| {
-        let (named, unnamed) = nodes.split_at(nodes.len().min(NODES_NAMED_MAX));
-        let mut names = named.join(", ");
-        if !unnamed.is_empty() {
-            let _ = write!(names, " and {} more", unnamed.len());
-        }
+        let names = some_of(&nodes);
         let failure = Failure::negative(format!("containers may not start on {names}"))
             .because(obstacle)
             .hint(

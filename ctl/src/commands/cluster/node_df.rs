@@ -7,7 +7,10 @@ use crate::{
         table::Table,
     },
 };
-use disco_model::base::{shell, units::size};
+use disco_model::{
+    base::listing::some_of,
+    base::{shell, units::size},
+};
 use proto::{states::NodeState, v1};
 use serde_json::{Value, json};
 use std::cmp::Reverse;
@@ -82,7 +85,7 @@ pub(in crate::commands) async fn show(
 
     match unanswered[..] {
         [] => Ok(Exit::Done),
-        _ => Err(Failure::negative(format!("{WHAT} of {}", unanswered.join(", ")))
+        _ => Err(Failure::negative(format!("{WHAT} of {}", some_of(&unanswered)))
             .because("the node does not answer, or runs an earlier release")
             .hint("`disco status` shows lost nodes, and `disco upgrade` upgrades the others")),
     }

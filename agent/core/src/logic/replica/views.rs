@@ -20,6 +20,7 @@ use disco_model::{
         ids::MemberId,
         ids::NodeId,
         limits::{EVENTS_KEPT, OLDER_EVENTS_KEPT},
+        listing::some_of,
     },
     problem::Problem,
     projects::{project::ProjectName, secret::SecretName},
@@ -192,7 +193,7 @@ impl Replica {
         (!names.is_empty()).then(|| {
             format!(
                 "`memory` is not enforced on {}: the memory controller is off; {remedy}",
-                names.join(", ")
+                some_of(&names)
             )
         })
     }

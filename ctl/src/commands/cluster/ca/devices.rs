@@ -11,7 +11,7 @@ use crate::{
         text::{counted, plain},
     },
 };
-use disco_model::cluster::node::Role;
+use disco_model::{base::listing::some_of, cluster::node::Role};
 use disco_pki::FleetKey;
 use proto::{states::NodeState, v1};
 use std::{collections::BTreeSet, time::Duration};
@@ -96,7 +96,7 @@ impl DeviceRotation {
             progress.line(plain(&format!(
                 "absent devices still trust the old authority, and get the new one when they \
                  return: {}",
-                Vec::from_iter(self.behind.iter().map(String::as_str)).join(", ")
+                some_of(&Vec::from_iter(&self.behind))
             )));
         }
     }

@@ -10,6 +10,7 @@ use crate::{
     provider::site_of,
     terminal::{message::Failure, progress::Progress},
 };
+use disco_model::base::listing::some_of;
 use disco_os::digest::Digest;
 use proto::v1;
 use std::{collections::BTreeMap, rc::Rc};
@@ -85,7 +86,7 @@ pub async fn renew(
     for (instructions, nodes) in advice {
         progress.line(format!(
             "the process that runs the tasks does not have that binary yet on {}: {instructions}",
-            nodes.join(", ")
+            some_of(&nodes)
         ));
     }
     let mut failures = failures.into_iter();

@@ -3,13 +3,13 @@
 
 use crate::logic::plan::PlanInput;
 use disco_model::{
-    base::units::{rough_duration, utc},
+    base::{
+        listing::NAMED_MAX,
+        units::{rough_duration, utc},
+    },
     cluster::node::{NodeRecord, NodeState},
     problem::Problem,
 };
-
-/// The status names this many absent devices, and counts the rest.
-const NAMED_MAX: usize = 10;
 
 /// Returns the absent devices, each with whether its absence is still tolerated. The time counts
 /// from when the device was recorded as lost, so a new leader does not start it again.

@@ -10,6 +10,7 @@ use crate::logic::{
     state::{State, rough_duration},
 };
 use disco_model::{
+    base::listing::some_of,
     cluster::node::{NodeRecord, NodeState},
     command::Command,
     problem::Problem,
@@ -96,7 +97,7 @@ pub(crate) fn note(input: &PlanInput) -> Option<String> {
     if !outdated.is_empty() {
         return Some(format!(
             "an upgrade is in progress (not upgraded yet: {}); run `disco upgrade` to continue",
-            outdated.join(", ")
+            some_of(&outdated)
         ));
     }
 

@@ -6,6 +6,7 @@
 
 use crate::logic::plan::PlanInput;
 use disco_model::{
+    base::listing::some_of,
     cluster::node::{NodeRecord, NodeState, TaskUsers},
     projects::{project::ProjectName, script::Declaration},
     query::UserChange,
@@ -28,7 +29,7 @@ pub fn note(input: &PlanInput) -> Option<String> {
         "an earlier release installed {}, so {run} tasks as the node's own user, who can read the \
          cluster's keys: {} gives each service a user of its own; `disco plan` says what that \
          changes",
-        names.join(", "),
+        some_of(&names),
         upgrade_command(first)
     ))
 }
@@ -70,7 +71,7 @@ fn describe_user_change(input: &PlanInput, name: &str) -> Option<String> {
         let user = input.state.user_of(name).unwrap_or(USER_SHARED);
         return Some(format!(
             "runs as the node's own user on {}, and as user {user} after {}",
-            names.join(", "),
+            some_of(&names),
             upgrade_command(first)
         ));
     }

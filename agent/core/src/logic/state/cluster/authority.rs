@@ -13,7 +13,7 @@ use crate::logic::{
     token,
 };
 use disco_model::{
-    base::ids::NodeId,
+    base::{ids::NodeId, listing::some_of},
     cluster::{
         authority::{CaCertificate, CaRotation, CertificateStatus, RotationStage, TrustedCas},
         node::NodeRecord,
@@ -176,7 +176,7 @@ impl State {
         }
         if !not_ready.is_empty() && !force {
             let reason =
-                format!("the CA is not replaced yet: {} are not ready", not_ready.join(", "));
+                format!("the CA is not replaced yet: {} are not ready", some_of(&not_ready));
             return CommandOutcome::refused("waiting", reason);
         }
 
@@ -214,6 +214,8 @@ impl State {
         let left_behind = [not_ready, self.forget_admins_of_old_ca()].concat();
         let suffix = if left_behind.is_empty() {
             String::new()
+        } else if self.allows(levels::TURNS) {
+            format!("; left behind: {}", some_of(&left_behind))
         } else {
             format!("; left behind: {}", left_behind.join(", "))
         };

@@ -7,7 +7,10 @@ use crate::logic::{
     state::{State, apply::CommandOutcome},
 };
 use disco_model::{
-    base::ids::NodeId, cluster::share::ShareOffer, command::Command, problem::Problem,
+    base::{ids::NodeId, listing::some_of},
+    cluster::share::ShareOffer,
+    command::Command,
+    problem::Problem,
 };
 use std::collections::BTreeMap;
 
@@ -46,7 +49,7 @@ impl State {
         }
         nodes_by_share
             .into_iter()
-            .map(|(share, names)| format!("the share of {} is {share}", names.join(", ")))
+            .map(|(share, names)| format!("the share of {} is {share}", some_of(&names)))
     }
 
     pub(crate) fn share_problems(&self) -> impl Iterator<Item = Problem> {
