@@ -139,7 +139,8 @@ pub(crate) enum Usage {
     /// A scheduled backup on its volume's own disk fills that only up to `OWN_DISK_PERCENT_MAX`. The
     /// backups of devices do not count as used space here, or they would displace this one.
     OwnDisk,
-    /// A device's backup fills the disk only up to `OWN_DISK_PERCENT_MAX`.
+    /// A device's backup fills the disk only up to `OWN_DISK_PERCENT_MAX`, and leaves a part of
+    /// that to the other devices (see `left_for_other_devices`).
     Device,
     ReadOnly,
 }
@@ -151,6 +152,8 @@ pub(crate) struct NodeFiles {
     usage: Usage,
     room: Arc<SpaceRequests>,
     written: u64,
+    /// For a device's repository: its size when it was opened.
+    stored_bytes: u64,
     /// The used bytes that do not count towards `OWN_DISK_PERCENT_MAX`.
     ignored_bytes: u64,
 }
@@ -170,8 +173,10 @@ impl NodeFiles {
             Usage::OwnDisk => folder.parent().map_or(0, bytes_of_devices),
             _ => 0,
         };
+        let stored_bytes = if usage == Usage::Device { bytes_in(&folder) } else { 0 };
         let folder = FolderStorage(folder);
-        let files = NodeFiles { folder, number, usage, room, written: 0, ignored_bytes };
+        let files =
+            NodeFiles { folder, number, usage, room, written: 0, stored_bytes, ignored_bytes };
         if usage == Usage::Device {
             files.open()?;
             File::create(files.folder.0.join(DEVICE_MARK))?;
@@ -200,7 +205,7 @@ impl NodeFiles {
     }
 
     /// Returns how many bytes backups must leave free for the node, and how many they must leave
-    /// free to stay below `OWN_DISK_PERCENT_MAX`.
+    /// free to stay below `OWN_DISK_PERCENT_MAX`, which for a device includes the others' part.
     fn floors(&self) -> io::Result<(u64, u64)> {
         let (total, _) = free_space::size(&self.folder.0)?;
         let reserve = free_space::reserve(total);
@@ -210,6 +215,10 @@ impl NodeFiles {
             return Ok((reserve + spared, 0));
         }
         let at_limit = free_space::free_at_percent(&self.folder.0, OWN_DISK_PERCENT_MAX)?;
+        if self.usage == Usage::Device {
+            let own_bytes = self.stored_bytes.saturating_add(self.written);
+            return Ok((reserve, at_limit + left_for_other_devices(own_bytes, total)));
+        }
         // Even beside the backups of devices, the node keeps all of its reserve.
         let for_node = if self.ignored_bytes > 0 { reserve + spared } else { reserve };
         Ok((for_node, at_limit.saturating_sub(self.ignored_bytes)))
@@ -233,6 +242,13 @@ impl NodeFiles {
             is_for_leader: false,
         })
     }
+}
+
+/// Returns how much of the space for backups a device's repository of `own_bytes` must leave
+/// unused: as much as it takes itself, up to a tenth of the disk. So a repository that keeps
+/// growing is refused while the smaller ones still fit.
+fn left_for_other_devices(own_bytes: u64, disk_bytes: u64) -> u64 {
+    own_bytes.min(disk_bytes / 10)
 }
 
 /// Returns the disk space of the devices' repositories in `backups_dir`.
@@ -334,7 +350,11 @@ impl RepositoryStore for NodeFiles {
         {
             log::warn!("cannot delete an unfinished backup: {error}");
         }
-        let reason = format!("it would fill the server's own disk beyond {OWN_DISK_PERCENT_MAX} %");
+        let mut reason =
+            format!("it would fill the server's own disk beyond {OWN_DISK_PERCENT_MAX} %");
+        if self.usage == Usage::Device {
+            reason += ", counting the space that it must leave for other devices";
+        }
         Err(io::Error::new(ErrorKind::StorageFull, reason))
     }
 }
@@ -597,6 +617,21 @@ mod tests {
         open(folder.path().join("1"), Usage::Device);
         store("1");
         assert_eq!(ignored(), 1);
+    }
+
+    #[test]
+    fn a_large_repository_of_a_device_leaves_space_that_a_small_one_may_use() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let (total, _) = free_space::size(folder.path()).expect("the disk works");
+        let must_leave = |stored_bytes| {
+            let files = NodeFiles { stored_bytes, ..open(folder.path().join("1"), Usage::Device) };
+            files.floors().expect("the disk works").1
+        };
+        // Other programs may write to the disk meanwhile.
+        let is_about = |bytes: u64, expected: u64| bytes.abs_diff(expected) < total / 100;
+        assert!(is_about(must_leave(1 << 20), must_leave(0)));
+        assert!(is_about(must_leave(total / 20), must_leave(0) + total / 20));
+        assert!(is_about(must_leave(total / 2), must_leave(0) + total / 10));
     }
 
     #[test]
