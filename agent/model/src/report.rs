@@ -19,6 +19,7 @@ use super::{
     trouble::NodeTrouble,
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
+use core::net::IpAddr;
 use minicbor::{Decode, Encode};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +72,8 @@ pub struct NodeReport {
     pub is_duplicate: bool,
     /// The report has arrived at `DEVICE_PORT`. The receiver's driver sets this.
     pub is_at_device_port: bool,
+    /// The IP address from which the report has arrived. The receiver's driver sets this.
+    pub source: Option<IpAddr>,
     /// The kernel's memory controller is off, so the node cannot limit the memory of tasks.
     pub lacks_memory_controller: bool,
     /// The edition of the tables that the node has (`TableEditions`).

@@ -332,6 +332,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<NodeReport, St
         is_leader: request.leads,
         is_duplicate: request.doubled,
         is_at_device_port: false,
+        source: None,
         state: records("state", &request.state)?,
         old_processes: request
             .old_processes

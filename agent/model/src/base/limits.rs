@@ -155,8 +155,11 @@ pub const FLEET_REMOVED_NODES_KEPT: usize = REMOVED_NODES_KEPT + DEVICES_MAX;
 pub const DEVICE_HEARTBEAT_MS: u64 = 45_000;
 /// A device without news sends a report this often.
 pub const DEVICE_REPORT_INTERVAL_MS: u64 = 3_600_000;
-/// The longest pause between two attempts of a device to reach the leader.
-pub const DEVICE_RETRY_MS_MAX: u64 = 10_000;
+/// The longest pause between a device's attempts to reach a server. It leaves time for one attempt
+/// within `DEVICE_HEARTBEAT_MS` of the network's return.
+pub const DEVICE_RETRY_MS_MAX: u64 = 35_000;
+/// That pause while the leader keeps refusing the device as the copy of another one.
+pub const DEVICE_REFUSED_RETRY_MS: u64 = 180_000;
 /// A device counts as lost once it has been silent for this long.
 pub const DEVICE_LOST_AFTER_MS: u64 = 150_000;
 /// A device also counts as lost if it has not fetched its new orders within this time.

@@ -4,6 +4,7 @@ pub mod address_range;
 pub mod codec;
 pub mod codes;
 pub mod cow_arc;
+pub mod device_retries;
 pub mod digest;
 pub mod duration;
 pub mod error_chain;

@@ -300,6 +300,12 @@ pub(super) fn is_at_device_port<T>(request: &Request<T>) -> bool {
     caller(request).is_at_device_port
 }
 
+/// Returns the IP address from which the request has come, unless it has used a Unix socket.
+pub(super) fn source_ip<T>(request: &Request<T>) -> Option<std::net::IpAddr> {
+    let address: std::net::SocketAddr = caller(request).address.parse().ok()?;
+    Some(address.ip().to_canonical())
+}
+
 pub(super) fn denied(why: impl Into<String>) -> Status {
     refuse("denied", why)
 }

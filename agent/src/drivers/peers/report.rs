@@ -90,7 +90,8 @@ pub(super) async fn send(
                 // So end this round without setting `is_duplicate`: a report from a new address
                 // with that flag is always refused.
                 let is_other_node = target.node.is_some_and(|node| node != search.report.node);
-                if is_other_node && !search.report.is_duplicate {
+                // A device asks only managers, which would all give the same answer.
+                if route.is_some() || (is_other_node && !search.report.is_duplicate) {
                     return search.fallback;
                 }
                 // Otherwise mark the report and keep trying, so that the leader learns of the

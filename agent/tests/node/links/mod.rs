@@ -368,6 +368,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         is_leader: false,
         is_duplicate: false,
         is_at_device_port: false,
+        source: None,
         state: None,
         address: "127.0.0.1:1".into(),
         cpus: 1,

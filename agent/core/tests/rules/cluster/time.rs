@@ -99,6 +99,7 @@ pub fn report_of(
         is_leader: false,
         is_duplicate: false,
         is_at_device_port: false,
+        source: None,
         state: None,
         address: format!("127.0.0.{id}:1"),
         cpus: 1,

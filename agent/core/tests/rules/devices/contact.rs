@@ -13,7 +13,7 @@ use disco_core::logic::{
 use disco_model::{
     base::{
         ids::{NodeId, Now},
-        limits::{DEVICE_RETRY_MS_MAX, DEVICES_MAX, NODES_MAX},
+        limits::{DEVICE_REFUSED_RETRY_MS, DEVICE_RETRY_MS_MAX, DEVICES_MAX, NODES_MAX},
     },
     cluster::{
         memory::{MachineMemory, MemoryReport},
@@ -99,7 +99,31 @@ fn a_device_without_a_leader_tries_less_often_but_keeps_trying() {
     for _ in 0..100 {
         assert!(reports_within(device, DEVICE_RETRY_MS_MAX, false));
     }
-    assert!(!reports_within(device, DEVICE_RETRY_MS_MAX / 2, false));
+    device.input(Input::Woken);
+    assert!(!reports_within(device, DEVICE_RETRY_MS_MAX / 2, false), "news waits too");
+    assert!(reports_within(device, DEVICE_RETRY_MS_MAX / 2, true));
+    device.input(Input::Woken);
+    assert!(reports_within(device, 0, false) && reports_within(device, 1_000, true));
+}
+
+#[test]
+fn a_device_that_is_refused_as_a_copy_tries_every_few_minutes() {
+    let device = &mut idle_device();
+    device.input(Input::Woken);
+    for _ in 0..20 {
+        device.advance(DEVICE_REFUSED_RETRY_MS);
+        device.input(Input::DuplicateDetected(Some(NodeId(2))));
+        assert!(reports_within(device, 0, false));
+    }
+    assert!(!reports_within(device, DEVICE_REFUSED_RETRY_MS / 2, false));
+}
+
+#[test]
+fn a_removed_device_sends_no_more_reports() {
+    let device = &mut idle_device();
+    device.input(Input::Removed);
+    device.input(Input::Woken);
+    assert!(!reports_within(device, 2 * HOUR, false));
 }
 
 /// Returns the nodes that the plan marks as lost at `now`. It must not remove or dial a device.

@@ -13,6 +13,7 @@ use disco_model::{
     },
     command::Command,
     io::Input,
+    problem::Problem,
     query::{Answer, NodeReport, Principal, Query, WriteOp, WriteResult},
     services::service::ServiceSpec,
 };
@@ -111,4 +112,50 @@ fn the_problems_of_devices_are_posted_and_silence_neither_the_heartbeat_nor_othe
     let status = world.status(Query::Status);
     assert_eq!(status.problem_texts(), Vec::<String>::new());
     assert_eq!(status.notes.iter().filter(|note| note.contains(" absent")).count(), 11);
+}
+
+/// Sends a report of device 2 from the process `boot`, in a shop whose public address ends with it.
+fn report_from(world: &mut World, boot: u8) {
+    report_of(world, 2, 1 << 30, world.now.wall, |report| {
+        (report.boot, report.source) = (boot.into(), Some([203, 0, 113, boot].into()));
+    });
+}
+
+fn addresses_of_copies(world: &mut World) -> Option<Vec<String>> {
+    world.status(Query::Status).problems.into_iter().find_map(|problem| match problem {
+        Problem::NodeRunsTwice { addresses, .. } => Some(addresses),
+        _ => None,
+    })
+}
+
+#[test]
+fn a_copied_card_is_a_problem_for_as_long_as_both_run_and_a_reboot_is_none() {
+    let world = &mut monitored(&[2]);
+    for boot in [1, 1, 2, 2] {
+        report_from(world, boot);
+        world.advance(5_000);
+        assert_eq!(addresses_of_copies(world), None);
+    }
+    for boot in [3, 2, 3, 2] {
+        report_from(world, boot);
+        world.advance(3_000);
+    }
+
+    // The original only sends heartbeats, and the refused copy reports at each fourth of them.
+    let idle = |world: &mut World| {
+        world.advance(45_000);
+        world.input(Input::DeviceHeartbeat(NodeId(2)));
+    };
+    for beat in 1..=12 {
+        idle(world);
+        assert_eq!(
+            addresses_of_copies(world),
+            Some(vec!["203.0.113.2".into(), "203.0.113.3".into()])
+        );
+        if beat % 4 == 0 {
+            report_from(world, 3);
+        }
+    }
+    (0..6).for_each(|_| idle(world));
+    assert_eq!(addresses_of_copies(world), None);
 }

@@ -12,7 +12,7 @@ use crate::links::{
     state::{CARRIER_IDLE_TIMEOUT, LinksState},
     transport::carrier::{Carrier, REPLY_TIMEOUT, with_timeout},
 };
-use disco_model::base::{ids::NodeId, limits::DEVICE_RETRY_MS_MAX};
+use disco_model::base::{device_retries, ids::NodeId, limits::DEVICE_RETRY_MS_MAX};
 use smol::Task;
 use std::{
     collections::BTreeMap,
@@ -21,10 +21,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The wait after a failure.
+/// A server's wait after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// On a device, that wait doubles up to this time while the failures follow each other.
-const DEVICE_RETRY_DELAY_MAX: Duration = Duration::from_millis(DEVICE_RETRY_MS_MAX);
+/// An offer that has lasted this long has reached its node, so its end begins a new run of failures.
+const REACHED_AFTER: Duration = Duration::from_millis(DEVICE_RETRY_MS_MAX);
 /// An unused offer is replaced after this time, shortly before the other node would close the
 /// carrier. A device's offer stays until it is used.
 const OFFER_LIFETIME: Duration = CARRIER_IDLE_TIMEOUT.saturating_sub(Duration::from_secs(10));
@@ -49,12 +49,12 @@ impl CarrierOffers {
 /// Lets `node` reach this node, which accepts no incoming connections. Keeps one unused carrier (a
 /// TLS connection) open to `node`, and as soon as `node` uses it, serves it and opens the next one.
 async fn keep_offering(shared: Rc<LinksState>, node: NodeId, address: String) {
-    let mut delay = RETRY_DELAY;
+    let mut failures = 0;
     loop {
         let began = Instant::now();
         let offered = offer(&shared, node, &address).await;
-        if offered.is_ok() || began.elapsed() > DEVICE_RETRY_DELAY_MAX {
-            delay = RETRY_DELAY;
+        if offered.is_ok() || began.elapsed() > REACHED_AFTER {
+            failures = 0;
         }
         match offered {
             Ok((carrier, first_message)) => {
@@ -72,14 +72,17 @@ async fn keep_offering(shared: Rc<LinksState>, node: NodeId, address: String) {
                 shared.executor.spawn(serve).detach();
             }
 
-            // Usually the offer has merely expired unused, so renew it at once.
-            Err(error) if error.kind() == ErrorKind::TimedOut => {}
+            // Usually a server's offer has merely expired unused, so renew it at once.
+            Err(error) if error.kind() == ErrorKind::TimedOut && !shared.keys.is_device.get() => {}
             Err(error) => {
                 log::debug!("cannot offer a connection to {address}: {error}");
+                let delay = if shared.keys.is_device.get() {
+                    Duration::from_millis(device_retries::pause_ms(failures))
+                } else {
+                    RETRY_DELAY
+                };
+                failures = failures.saturating_add(1);
                 async_io::Timer::after(delay).await;
-                if shared.keys.is_device.get() {
-                    delay = (delay * 2).min(DEVICE_RETRY_DELAY_MAX);
-                }
             }
         }
     }

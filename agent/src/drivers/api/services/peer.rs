@@ -159,8 +159,10 @@ impl Peer for PeerService {
 
         let known_edition = request.get_ref().known_edition;
         let is_at_device_port = crate::drivers::api::authorizer::is_at_device_port(&request);
+        let source = crate::drivers::api::authorizer::source_ip(&request);
         let mut report = from_proto::report(request.into_inner(), from)?;
         report.is_at_device_port = is_at_device_port;
+        report.source = source;
         self.0.check_node_release(report.feature_level).await?;
         match self.0.replica.ask(Principal::Node(from), Ask::Report(report)).await {
             Answer::Reported {

@@ -86,7 +86,7 @@ pub(in crate::logic::replica) struct LeaderContact {
     /// The last leader that answered a report from this process.
     answered_by: Option<NodeId>,
     answered_at: u64,
-    device_timing: ReportTiming,
+    pub(super) device_timing: ReportTiming,
     pub(in crate::logic::replica) probes: PeerProbes,
     pub(in crate::logic::replica) provider_checks: ProviderChecks,
     pub(in crate::logic::replica) old_processes: ReportedList<OldProcess>,
@@ -674,6 +674,7 @@ impl Replica {
             is_shutting_down: self.is_shutting_down(),
             is_duplicate: false,
             is_at_device_port: false,
+            source: None,
             state: self.state_facts().map(Box::new),
             troubles: self.contact.troubles.list().to_vec(),
             conditions,
@@ -697,7 +698,13 @@ impl Replica {
         if self.monitors.disks.is_dead(self.now.mono) {
             return None;
         }
+        if self.config.is_device && self.tasks.is_removed() {
+            return None;
+        }
         let routine_due = self.wants_to_report().then_some(self.contact.next_report);
+        if self.contact.device_timing.is_cut_off() {
+            return routine_due;
+        }
 
         // While this node is joining or leaving the Raft group, a report would misstate its
         // membership. So send none for leases or tasks. `wants_to_report` has already decided

@@ -6,15 +6,25 @@
 //! that process keeps sending messages, the reports of the other process are refused. So the other
 //! process gets no tasks to run and no Raft messages. Neither process is stopped, because only an
 //! administrator knows which machine has the right data.
+//!
+//! The copies of a device often have the same private address, and report rarely. There, the process
+//! that was heard first keeps its place, and the heartbeats of its standby line count as messages.
 
 use crate::logic::{
     replica::{Config, Replica, leader::LeaderState, outbox::Outbox},
     state::State,
 };
 use disco_model::{
-    base::ids::NodeId, cluster::node::is_address, io::LogLevel, problem::Problem, query::NodeReport,
+    base::{
+        ids::NodeId,
+        limits::{DEVICE_LOST_AFTER_MS, DEVICE_REFUSED_RETRY_MS},
+    },
+    cluster::node::is_address,
+    io::LogLevel,
+    problem::Problem,
+    query::NodeReport,
 };
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
 /// Two processes count as running concurrently if the periods in which they send messages overlap
 /// by more than this. Delayed messages can cause a shorter overlap.
@@ -27,6 +37,8 @@ const COPY_WAITS_MS: u64 = 60_000;
 /// The status keeps reporting a duplicated node until one of its two processes has been silent for
 /// this long.
 const NAMED_MS: u64 = 10_000;
+/// The same for a device. It exceeds the pause between the reports of a refused copy.
+const DEVICE_NAMED_MS: u64 = DEVICE_REFUSED_RETRY_MS + 60_000;
 const PROCESSES_MAX: usize = 3;
 
 #[derive(Debug, Default)]
@@ -44,6 +56,10 @@ struct Process {
     last: u64,
     /// `None`: it has sent only Raft messages.
     address: Option<String>,
+    /// For a device: the public address from which its last report has come.
+    source: Option<IpAddr>,
+    /// For a device: the last accepted report is from this process, so it has the standby line.
+    has_line: bool,
 }
 
 impl Process {
@@ -63,14 +79,21 @@ impl NodeProcesses {
     pub(in crate::logic::replica) fn doubled_nodes(&self, state: &State, now: u64) -> Vec<Problem> {
         let problem = |(node, processes): (&NodeId, &Vec<Process>)| {
             let record = state.nodes.get(node)?;
-            let running = || processes.iter().filter(|process| process.last + NAMED_MS > now);
+            let named_ms = if record.is_device() { DEVICE_NAMED_MS } else { NAMED_MS };
+            let running = || processes.iter().filter(|process| process.last + named_ms > now);
             let pair = running().find_map(|first| {
                 Some([first, running().find(|second| first.overlaps(second))?])
             })?;
-            let addresses = pair
-                .iter()
-                .map(|process| process.address.as_ref().unwrap_or(&record.address).clone())
-                .collect();
+            let addresses = match pair.map(|process| process.source) {
+                [Some(first), Some(second)] if first != second => {
+                    vec![first.to_string(), second.to_string()]
+                }
+                // Behind one router, only their own addresses tell two devices apart.
+                _ => pair
+                    .iter()
+                    .map(|process| process.address.as_ref().unwrap_or(&record.address).clone())
+                    .collect(),
+            };
             Some(Problem::NodeRunsTwice { node: record.name.clone(), addresses })
         };
         self.heard.iter().filter_map(problem).collect()
@@ -116,6 +139,53 @@ impl NodeProcesses {
         }
         self.hear(report.node, report.boot, Some(&report.address), state, now);
 
+        let has_rival = self.has_rival(report, state, config, leading, now);
+        if state.is_device(report.node) {
+            self.judge_device_report(report, has_rival, now)
+        } else {
+            has_rival
+        }
+    }
+
+    /// Returns whether to refuse a device's `report`, and records what it tells about its process.
+    /// Of two processes that are known to run at once, the later one is refused. Otherwise the
+    /// result is `has_rival`, the verdict of the rules for all nodes.
+    fn judge_device_report(&mut self, report: &NodeReport, has_rival: bool, now: u64) -> bool {
+        let Some(processes) = self.heard.get_mut(&report.node) else { return has_rival };
+        let Some(index) = processes.iter().position(|process| process.boot == report.boot) else {
+            return has_rival;
+        };
+        processes[index].source = report.source;
+        let first_twin = processes.iter().position(|other| {
+            other.overlaps(&processes[index]) && other.last + DEVICE_LOST_AFTER_MS > now
+        });
+        let is_refused = first_twin.map_or(has_rival, |twin| twin < index);
+        if !is_refused {
+            for process in processes {
+                process.has_line = process.boot == report.boot;
+            }
+        }
+        is_refused
+    }
+
+    /// Records a heartbeat on the standby line of `device`.
+    pub(in crate::logic::replica) fn hear_heartbeat(&mut self, device: NodeId, now: u64) {
+        let mut processes = self.heard.get_mut(&device).into_iter().flatten();
+        if let Some(process) = processes.find(|process| process.has_line) {
+            process.last = now;
+        }
+    }
+
+    /// Whether another process has a better claim to the node than the sender of `report`, judging
+    /// by their addresses and their last messages.
+    fn has_rival(
+        &self,
+        report: &NodeReport,
+        state: &State,
+        config: &Config,
+        leading: Option<&LeaderState>,
+        now: u64,
+    ) -> bool {
         let Some(record) = state.nodes.get(&report.node) else { return false };
         let has_moved = report.address != record.address;
         if report.node == config.node {
@@ -187,7 +257,14 @@ impl NodeProcesses {
                     let most_silent = (0..PROCESSES_MAX).min_by_key(|index| processes[*index].last);
                     processes.remove(most_silent.expect("there are processes"));
                 }
-                processes.push(Process { boot, first: now, last: now, address: None });
+                processes.push(Process {
+                    boot,
+                    first: now,
+                    last: now,
+                    address: None,
+                    source: None,
+                    has_line: false,
+                });
                 processes.len() - 1
             });
         let process = &mut processes[index];
@@ -203,13 +280,16 @@ impl Replica {
     /// running as this node.
     ///
     /// This node may be the copy, so for a while it takes no part in elections and does not act on
-    /// its stored task orders.
+    /// its stored task orders. A device has its data to itself, so it only reports less often.
     pub(in crate::logic::replica) fn handle_doubled(&mut self, by: Option<NodeId>) {
         let now = self.now.mono;
+        self.monitors.duplicate_processes.record_refusal(now, &mut self.outbox);
+        if self.config.is_device {
+            return self.contact.device_timing.record_refusal();
+        }
         self.monitors.stale_data_check.start_asking_peers(
             now + if by == Some(self.config.node) { COPY_WAITS_MS } else { SILENT_MS },
         );
         self.tasks.postpone_stored_orders(now + COPY_WAITS_MS);
-        self.monitors.duplicate_processes.record_refusal(self.now.mono, &mut self.outbox);
     }
 }

@@ -6,10 +6,9 @@
 
 use disco_model::{
     base::{
+        device_retries::{self, QUICK_RETRIES},
         ids::Now,
-        limits::{
-            CLOCK_TOLERANCE_MS, DEVICE_REPORT_INTERVAL_MS, DEVICE_RETRY_MS_MAX, REPORT_INTERVAL_MS,
-        },
+        limits::{CLOCK_TOLERANCE_MS, DEVICE_REFUSED_RETRY_MS, DEVICE_REPORT_INTERVAL_MS},
     },
     cluster::node_memory::NodeMemory,
     query::NodeReport,
@@ -24,6 +23,8 @@ pub(in crate::logic::replica) struct ReportTiming {
     last: Option<Box<(Essence, Now)>>,
     /// How many reports in a row have brought no orders.
     failures: u32,
+    /// The leader has refused the current report as that of a copy.
+    is_refused: bool,
 }
 
 /// A report without the figures that change all the time.
@@ -60,15 +61,27 @@ impl ReportTiming {
         (has_clock_jumped || *last != Essence::of(report)).then_some(sent.mono + NEWS_INTERVAL_MS)
     }
 
+    pub(in crate::logic::replica) fn record_refusal(&mut self) {
+        self.is_refused = true;
+    }
+
+    /// Whether so many reports have failed that even news must wait for the end of the pause.
+    pub(in crate::logic::replica) fn is_cut_off(&self) -> bool {
+        self.failures > QUICK_RETRIES
+    }
+
     /// Records whether a report has brought orders, and returns the pause until the next one.
     ///
-    /// The pause doubles with each failure. The device's `random` number shortens it by up to a
+    /// The pause grows with the failures. The device's `random` number shortens it by up to a
     /// quarter, so that devices that have lost their leader together do not all return together.
     pub(in crate::logic::replica) fn pause_after(&mut self, has_orders: bool, random: u64) -> u64 {
+        let is_refused = std::mem::take(&mut self.is_refused);
         let pause_ms = if has_orders {
             DEVICE_REPORT_INTERVAL_MS
+        } else if is_refused && self.is_cut_off() {
+            DEVICE_REFUSED_RETRY_MS
         } else {
-            (REPORT_INTERVAL_MS << self.failures.min(8)).min(DEVICE_RETRY_MS_MAX)
+            device_retries::pause_ms(self.failures)
         };
         self.failures = if has_orders { 0 } else { self.failures.saturating_add(1) };
         pause_ms - random % (pause_ms / 4)

@@ -157,6 +157,7 @@ impl Replica {
     /// Handles a heartbeat of a device. It counts as a sign of life only if the device has the
     /// current answer. Otherwise the device is woken, which also repeats a wake-up that was lost.
     pub(in crate::logic::replica) fn handle_device_heartbeat(&mut self, device: NodeId) {
+        self.monitors.duplicate_processes.hear_heartbeat(device, self.now.mono);
         if self.is_up_to_date(device) {
             self.heard(device);
         } else {

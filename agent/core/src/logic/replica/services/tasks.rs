@@ -82,6 +82,8 @@ pub(in crate::logic::replica) struct NodeTasks {
     /// The time at which this node stops even if tasks are still running. Set once the node has
     /// been removed from the cluster.
     removal_deadline: Option<u64>,
+    /// This node is a removed device whose tasks have ended, and whose daemon now does nothing.
+    is_retired: bool,
     /// The daemon was asked to stop, and must end its tasks first.
     ending: bool,
 }
@@ -419,7 +421,7 @@ impl NodeTasks {
     }
 
     pub(in crate::logic::replica) fn deadline(&self) -> Option<u64> {
-        let leaving = self.removal_deadline.into_iter();
+        let leaving = self.removal_deadline.filter(|_| !self.is_retired).into_iter();
         let follows_stored = self.orders_from_disk.is_some().then_some(self.stored_orders_at);
         let retry = self.saved.retry_at();
         self.supervisor
@@ -471,13 +473,13 @@ impl NodeTasks {
 
     /// Passes the supervisor's calls, such as starting or stopping a task, on to the container
     /// runtime. A node that was removed from the cluster shuts down instead.
-    fn poll(&mut self, node: NodeId, now: u64, outbox: &mut Outbox) {
+    fn poll(&mut self, config: &Config, now: u64, outbox: &mut Outbox) {
         if let Some(deadline) = self.removal_deadline {
-            return self.shut_down_after_removal(deadline, now, outbox);
+            return self.shut_down_after_removal(deadline, config.is_device, now, outbox);
         }
 
         let calls = self.supervisor.poll(now);
-        self.route_around_turns(node, outbox);
+        self.route_around_turns(config.node, outbox);
 
         // Before a task starts, stop forwarding any host port on which it will listen itself.
         for call in &calls {
@@ -496,16 +498,31 @@ impl NodeTasks {
 
     /// Shuts down a node that was removed from the cluster. Clears its network tables and stops its
     /// tasks, and stops the daemon once they have ended or the `deadline` has passed.
-    fn shut_down_after_removal(&mut self, deadline: u64, now: u64, outbox: &mut Outbox) {
+    ///
+    /// A device's daemon stays, because systemd would start it again, and each start costs traffic.
+    fn shut_down_after_removal(
+        &mut self,
+        deadline: u64,
+        is_device: bool,
+        now: u64,
+        outbox: &mut Outbox,
+    ) {
         self.set_links(CowArc::default(), outbox);
         self.set_ingress(IngressTable::default(), outbox);
         self.stop_all_tasks(now, outbox);
 
         // Until the runtime has listed the existing tasks, the supervisor knows none to wait for.
         let has_tasks_to_wait_for = self.supervisor.has_found_tasks() && !self.supervisor.is_idle();
-        if !has_tasks_to_wait_for || now >= deadline {
+        if self.is_retired || (has_tasks_to_wait_for && now < deadline) {
+            return;
+        }
+        let reason = "this node was removed from the cluster".to_owned();
+        if is_device {
+            self.is_retired = true;
+            outbox.log(LogLevel::Error, reason);
+        } else {
             let exit_with_failure = true;
-            outbox.stop(exit_with_failure, "this node was removed from the cluster".into());
+            outbox.stop(exit_with_failure, reason);
         }
     }
 
@@ -548,7 +565,7 @@ impl Replica {
             self.tasks.images.refresh(&self.state, &self.raft, &mut self.outbox);
         }
         self.tasks.supervisor.set_wall_clock(self.now.wall);
-        self.tasks.poll(self.config.node, self.now.mono, &mut self.outbox);
+        self.tasks.poll(&self.config, self.now.mono, &mut self.outbox);
         if self.tasks.supervisor.advance_turns(self.now.mono) {
             self.refresh_orders();
         }

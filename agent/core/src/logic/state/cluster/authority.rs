@@ -214,7 +214,7 @@ impl State {
         let left_behind = [not_ready, self.forget_admins_of_old_ca()].concat();
         let suffix = if left_behind.is_empty() {
             String::new()
-        } else if self.allows(levels::TURNS) {
+        } else if self.allows(crate::logic::levels::TURNS) {
             format!("; left behind: {}", some_of(&left_behind))
         } else {
             format!("; left behind: {}", left_behind.join(", "))
