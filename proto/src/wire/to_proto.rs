@@ -35,7 +35,7 @@ use disco_model::{
         task::{NodeOrders, ProcessExit, TaskRecord, TaskState},
     },
     volumes::local_files::SHARED_FILES_LEVEL,
-    volumes::local_part::RestartLimit,
+    volumes::local_part::{DEVICE_CONSENT_LEVEL, RestartLimit},
     volumes::{
         copies::{MoveStep, Repository},
         copy_progress::BackupProgress,
@@ -261,6 +261,7 @@ pub fn status(view: StatusView) -> v1::Status {
     // The fields `script_*` describe the first project, from which the cluster was created.
     let first_project = view.projects.first().cloned().unwrap_or_default();
     let keeps_shared_files = view.feature_level >= SHARED_FILES_LEVEL;
+    let limits_consents = view.feature_level >= DEVICE_CONSENT_LEVEL;
     let node_info: BTreeMap<_, _> =
         view.nodes.iter().map(|node| (node.id, (node.state, node.address.clone()))).collect();
 
@@ -333,6 +334,11 @@ pub fn status(view: StatusView) -> v1::Status {
             .into_iter()
             .zip(device_progress)
             .map(|(service, devices)| v1::Service {
+                conflicts: if limits_consents && (devices.is_some() || service.is_on_devices) {
+                    conflicts(&service.tasks)
+                } else {
+                    Vec::new()
+                },
                 devices,
                 ..self::service(service, &node_info, keeps_shared_files)
             })
@@ -615,6 +621,23 @@ fn held_files(reports: Option<&[WithheldFiles]>, are_left: bool) -> Vec<v1::Held
         .collect()
 }
 
+/// Lists the uploads that the nodes of `tasks` hold back until the user agrees to overwrite files.
+fn conflicts(tasks: &[TaskRecord]) -> Vec<v1::NodeConflict> {
+    let mut conflicts = Vec::new();
+    for task in tasks.iter().filter(|task| task.should_run) {
+        let held = task.last_report.held_files.iter().flatten();
+        conflicts.extend(held.filter(|held| held.restart_limit.is_none()).map(|held| {
+            v1::NodeConflict {
+                node: task.node.to_string(),
+                path: held.path.clone(),
+                files: held.list(),
+                fingerprint: held.fingerprint(),
+            }
+        }));
+    }
+    conflicts
+}
+
 /// Converts a service and its tasks to protobuf. `node_info` has the state and address of each
 /// node.
 fn service(
@@ -686,6 +709,7 @@ fn service(
             .unwrap_or_default(),
         held_files: held_files(record.withheld_files.as_deref(), false),
         left_files: held_files(record.withheld_files.as_deref(), true),
+        conflicts: Vec::new(),
         network,
         failed_migration: record
             .failed_migration

@@ -532,6 +532,13 @@ impl Mount {
         (!self.read_only && files.volume.is_none() && files.packed.is_some()).then_some(files)
     }
 
+    /// Whether the mount has an `OverwriteConsent` with `on_devices`.
+    pub(crate) fn has_consent_for_devices(&self) -> bool {
+        let MountSource::Local(files) = &self.source else { return false };
+        let in_volume = files.location_in_volume.iter().flat_map(|it| &it.overwrite);
+        files.overwrite.iter().chain(in_volume).any(|consent| consent.on_devices.is_some())
+    }
+
     /// See [`LocationInVolume::is_from_restart`].
     pub fn is_from_restart(&self) -> bool {
         self.location_in_volume().is_some_and(|part| part.is_from_restart.is_some())

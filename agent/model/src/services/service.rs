@@ -290,6 +290,14 @@ impl ServiceSpec {
         if self.update.monitor_ms.is_some() {
             return 15;
         }
+        if self
+            .container
+            .iter()
+            .flat_map(|it| &it.mounts)
+            .any(|mount| mount.has_consent_for_devices())
+        {
+            return 15;
+        }
         if self.update.only.is_some() {
             return 14;
         }

@@ -6,7 +6,7 @@ use super::{
     task_note::TaskNote,
 };
 use crate::{
-    base::{exit::ProcessExit, ids::TaskNumber},
+    base::{codec, exit::ProcessExit, ids::TaskNumber, limits::EVENT_TEXT_BYTES_MAX},
     network::table::NetworkAttachment,
     volumes::first_start::{FirstStart, import::ImportsByVolume},
 };
@@ -113,6 +113,14 @@ pub struct WithheldFiles {
 impl WithheldFiles {
     /// A report names at most this many files.
     pub const NAMES_MAX: usize = 8;
+
+    /// Identifies the names and the number of the files. It is the same on the node and on the
+    /// leader, which shortens long names.
+    pub fn fingerprint(&self) -> u64 {
+        let names =
+            self.names.iter().map(|name| &name[..name.floor_char_boundary(EVENT_TEXT_BYTES_MAX)]);
+        codec::fingerprint_of(&(self.count, Vec::from_iter(names)))
+    }
 
     /// The files, like `./conf/a, ./conf/b and 3 more`.
     pub fn list(&self) -> String {

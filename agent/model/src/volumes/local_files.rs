@@ -8,6 +8,7 @@
 
 use super::{
     backup_options::BackupOptions,
+    local_part::DeviceConflict,
     local_volumes::{LocalVolumes, VolumeRoots, below},
 };
 use crate::{
@@ -197,8 +198,20 @@ impl FileList {
                 let consent = OverwriteConsent {
                     id: first.parse().ok()?,
                     newest_volume: second.parse().ok()?,
+                    on_devices: None,
                 };
                 self.overwrite.insert(path, consent);
+            }
+            // `overwrite-on - DEVICE:FILES,… PATH` follows that line, and limits it on devices.
+            "overwrite-on" => {
+                let conflicts = second.split_terminator(',').map(|conflict| {
+                    let (device, files) = conflict.split_once(':')?;
+                    Some(DeviceConflict {
+                        device: device.parse().ok()?,
+                        files: files.parse().ok()?,
+                    })
+                });
+                self.overwrite.get_mut(&path)?.on_devices = Some(conflicts.collect::<Option<_>>()?);
             }
             _ => {}
         }
@@ -245,8 +258,14 @@ impl FileList {
         // The user allows these uploads to replace files that a service has changed. The `id` lets
         // the node do that only once. The permission does not cover volumes created later, which
         // have a higher number than `newest_volume`.
-        for (path, OverwriteConsent { id, newest_volume }) in &self.overwrite {
+        for (path, OverwriteConsent { id, newest_volume, on_devices }) in &self.overwrite {
             text += &format!("overwrite {id} {newest_volume} {path}\n");
+            if let Some(conflicts) = on_devices {
+                let words = Vec::from_iter(
+                    conflicts.iter().map(|it| format!("{}:{}", it.device, it.files)),
+                );
+                text += &format!("overwrite-on - {} {path}\n", words.join(","));
+            }
         }
 
         // If the node runs on the user's machine, a path is mounted directly instead of uploaded.
@@ -372,13 +391,13 @@ impl FileList {
                             // has changed.
                             files.location_in_volume = Some(
                                 LocationInVolume {
-                                    overwrite: self.overwrite.get(&files.path).copied(),
+                                    overwrite: self.overwrite.get(&files.path).cloned(),
                                     ..part
                                 }
                                 .into(),
                             );
                         } else if is_file && !mount.read_only {
-                            files.overwrite = self.overwrite.get(&files.path).copied();
+                            files.overwrite = self.overwrite.get(&files.path).cloned();
                         }
                     }
                 }
@@ -591,8 +610,14 @@ mod tests {
             ("./", LocalPathContent::Folder(Some(ONE))),
         ];
         let fingerprints = [("./data".into(), ONE.layer)].into();
-        let overwrite =
-            [("./a b.conf".into(), OverwriteConsent { id: 1, newest_volume: 2 })].into();
+        let consent = |on_devices| OverwriteConsent { id: 1, newest_volume: 2, on_devices };
+        let conflicts = [DeviceConflict::new("shop1", 3), DeviceConflict::new("shop2", 4)];
+        let overwrite = [
+            ("./a b.conf".into(), consent(None)),
+            ("./on devices".into(), consent(Some(conflicts.into()))),
+            ("./on servers".into(), consent(Some(BTreeSet::new()))),
+        ]
+        .into();
         let on_node = [("./src".into(), "/home/a b/src".into())].into();
         let hidden = ["/home/a b/src/.disco".into()].into();
         FileList {

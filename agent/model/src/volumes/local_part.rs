@@ -1,7 +1,10 @@
 //! A file or folder beside cluster.js as a part of a volume.
 
-use crate::base::digest::Digest;
-use alloc::string::String;
+use crate::{
+    base::{codec, digest::Digest},
+    services::task::WithheldFiles,
+};
+use alloc::{collections::BTreeSet, string::String};
 use minicbor::{Decode, Encode};
 
 /// The folder that keeps the files which an upload has replaced. It is in the volume's metadata
@@ -103,7 +106,7 @@ impl RestartLimit {
 
 /// The user's consent that an upload replaces files which a service has changed. The node uses each
 /// consent once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct OverwriteConsent {
     #[n(0)]
     pub id: u64,
@@ -111,4 +114,83 @@ pub struct OverwriteConsent {
     /// has files that the user has not seen.
     #[n(1)]
     pub newest_volume: u64,
+    /// The conflicts on devices about which the user was asked (feature level 15). A device
+    /// replaces no other files. `None`: the consent covers all devices.
+    #[n(2)]
+    pub on_devices: Option<BTreeSet<DeviceConflict>>,
+}
+
+/// The feature level of `OverwriteConsent::on_devices`.
+pub const DEVICE_CONSENT_LEVEL: u32 = 15;
+
+/// The files of one device that an upload would replace. Both are given as fingerprints, because
+/// each device gets the whole consent, and must not learn of the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct DeviceConflict {
+    #[n(0)]
+    pub device: u64,
+    /// See `WithheldFiles::fingerprint`.
+    #[n(1)]
+    pub files: u64,
+}
+
+impl DeviceConflict {
+    pub fn new(device_name: &str, files: u64) -> DeviceConflict {
+        DeviceConflict { device: codec::fingerprint(device_name.as_bytes()), files }
+    }
+}
+
+impl OverwriteConsent {
+    /// Returns the part of the consent that concerns the device with this name, or a server if
+    /// there is no name. Returns `None` for a device about which the user was not asked.
+    pub fn for_node(&self, device_name: Option<&str>) -> Option<OverwriteConsent> {
+        let (Some(name), Some(conflicts)) = (device_name, &self.on_devices) else {
+            return Some(OverwriteConsent { on_devices: None, ..*self });
+        };
+        let device = codec::fingerprint(name.as_bytes());
+        let own = BTreeSet::from_iter(conflicts.iter().filter(|it| it.device == device).copied());
+        (!own.is_empty()).then_some(OverwriteConsent { on_devices: Some(own), ..*self })
+    }
+
+    /// Whether this result of `for_node` lets the node replace `files`.
+    pub fn covers(&self, files: &WithheldFiles) -> bool {
+        let fingerprint = files.fingerprint();
+        self.on_devices.as_ref().is_none_or(|all| all.iter().any(|it| it.files == fingerprint))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::vec::Vec;
+
+    fn files(names: &[&str]) -> WithheldFiles {
+        let names = Vec::from_iter(names.iter().map(|name| String::from(*name)));
+        WithheldFiles { path: "./c".into(), count: names.len() as u64, names, restart_limit: None }
+    }
+
+    fn allows(consent: &OverwriteConsent, device: Option<&str>, names: &[&str]) -> bool {
+        consent.for_node(device).is_some_and(|consent| consent.covers(&files(names)))
+    }
+
+    #[test]
+    fn a_device_replaces_only_the_files_about_which_the_user_was_asked() {
+        let asked = DeviceConflict::new("shop12", files(&["./c/acl"]).fingerprint());
+        let consent =
+            &OverwriteConsent { id: 1, newest_volume: 2, on_devices: Some([asked].into()) };
+        assert!(allows(consent, Some("shop12"), &["./c/acl"]));
+        assert!(!allows(consent, Some("shop12"), &["./c/acl", "./c/users"]));
+        assert!(!allows(consent, Some("shop13"), &["./c/acl"]));
+        assert!(allows(consent, None, &["./c/users"]), "a server is not limited");
+    }
+
+    #[test]
+    fn a_consent_of_an_earlier_release_covers_all_devices() {
+        #[derive(Encode)]
+        struct Earlier(#[n(0)] u64, #[n(1)] u64);
+        let stored = codec::encode(&Earlier(1, 2));
+        let consent: OverwriteConsent = codec::decode(&stored).expect("it decodes");
+        assert!(allows(&consent, Some("shop13"), &["./c/users"]));
+        assert_eq!(codec::encode(&consent), stored);
+    }
 }

@@ -238,10 +238,14 @@ fn plan_upload(
     order: &TaskOrder,
 ) -> Result<(MountOrigin, VolumeContent), String> {
     let layer = files.packed.map(|packed| packed.layer.hex());
+    let device = order.device_name.as_deref();
     let Some(full_name) = &files.volume else {
         let layer = layer.ok_or_else(|| format!("the content of {} is missing", files.path))?;
         let content = match mount.shared_file() {
-            Some(file) => VolumeContent::SharedFile(file.clone().into()),
+            Some(file) => {
+                let overwrite = file.overwrite.as_ref().and_then(|it| it.for_node(device));
+                VolumeContent::SharedFile(LocalFiles { overwrite, ..file.clone() }.into())
+            }
             None => VolumeContent::Nothing,
         };
         return Ok((MountOrigin::Layer(layer), content));
@@ -259,6 +263,8 @@ fn plan_upload(
     // The user has not seen that volume's files.
     let overwrite = location
         .overwrite
+        .as_ref()
+        .and_then(|consent| consent.for_node(device))
         .filter(|consent| volume_number(order, full_name) <= Some(consent.newest_volume));
     // `disco run web` creates a temporary service like `web~42`. Treat it as `web`.
     let service = service_of_one_off(&order.service).unwrap_or(&order.service).to_owned();

@@ -83,7 +83,7 @@ pub fn full_spec() -> ServiceSpec {
                 subpath: "rows".into(),
                 is_file: true,
                 first_layer: digest,
-                overwrite: Some(OverwriteConsent { id: 1, newest_volume: 2 }),
+                overwrite: Some(OverwriteConsent { id: 1, newest_volume: 2, on_devices: None }),
                 is_from_restart: None,
             };
             (files.fingerprint, files.location_in_volume) = (digest, Some(part.into()));
@@ -222,7 +222,7 @@ pub fn spec_of_level_14() -> ServiceSpec {
     spec.update.only = Some("ring=test".into());
     for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
         if let MountSource::Local(files) = &mut mount.source {
-            files.overwrite = Some(OverwriteConsent { id: 1, newest_volume: 2 });
+            files.overwrite = Some(OverwriteConsent { id: 1, newest_volume: 2, on_devices: None });
         }
     }
     spec

@@ -64,10 +64,9 @@ fn declaration(cluster: &Cluster, services: &str, sent: Sent) -> Declaration {
                 LocalPathContent::Folder(Some(PackedContent { image: layer, layer })),
             );
             list.fingerprints.insert(path.clone(), Digest::new([sent.content; 32]));
-            list.overwrite.extend(
-                sent.overwrite
-                    .then(|| (path.clone(), OverwriteConsent { id: 1, newest_volume: 9 })),
-            );
+            list.overwrite.extend(sent.overwrite.then(|| {
+                (path.clone(), OverwriteConsent { id: 1, newest_volume: 9, on_devices: None })
+            }));
             if sent.is_shared_file {
                 let packed = PackedContent { image: layer, layer };
                 list.contents.insert(path.clone(), LocalPathContent::File(packed));

@@ -313,7 +313,12 @@ impl OpenPart<'_> {
         // Stop if data of the service would be lost.
         let delivery = UploadDelivery { from, to, last: &last, new: &new };
         let conflicts = find_conflicts(&delivery, mount_point.container_path)?;
-        let may_overwrite = !is_restart && notes.has_unused_consent();
+        // An interrupted delivery of these files has settled some of the conflicts already.
+        let is_resumed = || fs::read(&notes.in_progress).is_ok_and(|it| it == codec::encode(&new));
+        let report = self.conflict_report(&conflicts, None);
+        let is_covered = self.part.overwrite.as_ref().is_some_and(|it| it.covers(&report));
+        let may_overwrite =
+            !is_restart && notes.has_unused_consent() && (is_covered || is_resumed());
         if !conflicts.is_empty() && !may_overwrite {
             let reason = is_restart.then(|| notes.reason(RestartLimit::Conflict));
             return Ok(Some(self.conflict_report(&conflicts, reason)));
@@ -342,7 +347,7 @@ impl OpenPart<'_> {
     /// Returns the path of the note that marks the user's consent to overwrite files with `layer`
     /// as used. Returns `None` if the user has not consented.
     fn consent_note(&self, layer: &str, mount_point: &PartMountPoint) -> Option<PathBuf> {
-        let consent = self.part.overwrite?;
+        let consent = self.part.overwrite.as_ref()?;
         let id = consent.id ^ codec::fingerprint(self.declared_path.as_bytes());
         Some(mount_point.metadata_folder.join(format!("{id:016x}-{layer}.agreed")))
     }

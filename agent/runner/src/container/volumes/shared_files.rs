@@ -74,7 +74,7 @@ impl SharedFile {
     pub(in crate::container) fn link(
         &self,
         upload: &Path,
-        consent: Option<OverwriteConsent>,
+        consent: Option<&OverwriteConsent>,
         link: &Path,
     ) -> io::Result<bool> {
         let id = content_id(upload)?;
@@ -262,8 +262,8 @@ mod tests {
         for step in steps.split(' ') {
             if let Some((task, content)) = step.split_once(':') {
                 fs::write(&upload, content.trim_end_matches('!')).unwrap();
-                let consent = OverwriteConsent { id: 1, newest_volume: 0 };
-                let consent = content.ends_with('!').then_some(consent);
+                let consent = OverwriteConsent { id: 1, newest_volume: 0, on_devices: None };
+                let consent = content.ends_with('!').then_some(&consent);
                 tasks.insert(task, shared.link(&upload, consent, &top.path().join(task)).unwrap());
             } else if let Some((task, content)) = step.split_once('=') {
                 fs::write(top.path().join(task), content).unwrap();

@@ -524,11 +524,10 @@ impl Sent {
     pub(super) async fn overwrite(
         &mut self,
         client: &mut Client,
-        paths: Vec<String>,
-        consent: OverwriteConsent,
+        consents: Vec<(String, OverwriteConsent)>,
     ) -> Result<u64, CallError> {
         let files = &mut self.settled.planner.draft.files;
-        files.overwrite.extend(paths.into_iter().map(|path| (path, consent)));
+        files.overwrite.extend(consents);
         self.settled.store(client).await
     }
 }

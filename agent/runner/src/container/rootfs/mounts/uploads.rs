@@ -60,7 +60,7 @@ pub(super) fn link_shared_file(
     let path = file.declared_path();
     let link = Path::new(&root.host_paths.task).join(COPIES).join(copy_name(&mount.path));
     let is_held = SharedFile::open(Path::new(&root.host_paths.shared_files), &file.path)
-        .and_then(|shared| shared.link(&upload, file.overwrite, &link))
+        .and_then(|shared| shared.link(&upload, file.overwrite.as_ref(), &link))
         .map_err(cannot(format!("share {path} with the other tasks")))?;
     Ok(is_held.then(|| WithheldFiles {
         path: path.into(),

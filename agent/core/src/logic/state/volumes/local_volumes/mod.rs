@@ -469,7 +469,7 @@ impl State {
         // is held back. Otherwise it keeps the consent that its content was deployed with.
         if files.overwrite.is_none() || !self.has_unapplied_upload(project, files.declared_path()) {
             let same_content = deployed.filter(|it| it.fingerprint == files.fingerprint);
-            files.overwrite = same_content.and_then(|it| it.overwrite);
+            files.overwrite = same_content.and_then(|it| it.overwrite.clone());
         }
 
         // An earlier release filled a volume only once, when creating it. So ignore new uploads for
@@ -599,7 +599,8 @@ fn reuse_archive(files: &mut LocalFiles, deployed: &LocalFiles) {
     if let Some(location) = &mut files.location_in_volume
         && location.overwrite.is_none()
     {
-        location.overwrite = deployed.location_in_volume.as_ref().and_then(|it| it.overwrite);
+        location.overwrite =
+            deployed.location_in_volume.as_ref().and_then(|it| it.overwrite.clone());
     }
 }
 
