@@ -14,9 +14,10 @@ use disco_model::{
     command::Command,
     io::Input,
     problem::Problem,
-    query::{Answer, NodeReport, Principal, Query, WriteOp, WriteResult},
+    query::{Answer, NodeReport, Principal, Query, Request, WriteOp, WriteResult},
     services::service::ServiceSpec,
 };
+use std::cell::Cell;
 
 /// Lets the nodes `ids` join with this role. They are named `nID`.
 pub fn enrol(world: &mut World, role: Role, ids: impl IntoIterator<Item = u64>) {
@@ -114,13 +115,6 @@ fn the_problems_of_devices_are_posted_and_silence_neither_the_heartbeat_nor_othe
     assert_eq!(status.notes.iter().filter(|note| note.contains(" absent")).count(), 11);
 }
 
-/// Sends a report of device 2 from the process `boot`, in a shop whose public address ends with it.
-fn report_from(world: &mut World, boot: u8) {
-    report_of(world, 2, 1 << 30, world.now.wall, |report| {
-        (report.boot, report.source) = (boot.into(), Some([203, 0, 113, boot].into()));
-    });
-}
-
 fn addresses_of_copies(world: &mut World) -> Option<Vec<String>> {
     world.status(Query::Status).problems.into_iter().find_map(|problem| match problem {
         Problem::NodeRunsTwice { addresses, .. } => Some(addresses),
@@ -131,6 +125,19 @@ fn addresses_of_copies(world: &mut World) -> Option<Vec<String>> {
 #[test]
 fn a_copied_card_is_a_problem_for_as_long_as_both_run_and_a_reboot_is_none() {
     let world = &mut monitored(&[2]);
+    let first = Cell::new(None);
+    report_of(world, 2, 1 << 30, world.now.wall, |report| {
+        report.boot = 1;
+        first.set(Some(report.clone()));
+    });
+    let first = first.take().expect("it was sent");
+    // Each process is in another shop, whose public address ends with the process's number.
+    let report_from = |world: &mut World, boot: u8| {
+        let source = Some([203, 0, 113, boot].into());
+        let report =
+            NodeReport { boot: boot.into(), source, wall_ms: world.now.wall, ..first.clone() };
+        world.request(Principal::Node(NodeId(2)), Request::Report(report));
+    };
     for boot in [1, 1, 2, 2] {
         report_from(world, boot);
         world.advance(5_000);
