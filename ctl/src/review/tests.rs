@@ -101,6 +101,7 @@ fn provoke(guard: Guard, command: Command, caller: Caller) -> Option<Concern> {
             by_hand: Vec::new(),
             removed: Vec::new(),
             restarts: Vec::new(),
+            only: None,
         })),
         Guard::MajorChange => plan.lines.push(removed()),
         Guard::DataAtRisk => plan.lines.push(changed(Some("/data"))),

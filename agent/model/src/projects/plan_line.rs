@@ -40,9 +40,11 @@ coded! {
         UserChanges = "user_changes" { service: String, when: String, cannot: Option<String> },
         /// The secrets that come from one Compose stack change. `added`, `changed` and `removed`
         /// have their names. `by_hand` lists the secrets in `changed` that `disco secret set` has
-        /// set, and `restarts` the services that restart.
+        /// set, and `restarts` the services that restart. `only` is the label of `update.only`, if
+        /// that keeps a changed value from some devices.
         SecretsChanged = "secrets_changed" {
-            stack: String, added: Vec<String>, changed: Vec<String>, by_hand: Vec<String>, removed: Vec<String>, restarts: Vec<String>
+            stack: String, added: Vec<String>, changed: Vec<String>, by_hand: Vec<String>, removed: Vec<String>, restarts: Vec<String>,
+            only: Option<String>
         },
         /// The values of these environment variables come from the shell in which `disco` runs.
         ShellRead = "shell_read" { variables: Vec<String> },
@@ -298,13 +300,22 @@ impl PlannedChange {
             | VolumeCopiesChanged { options: text, .. }
             | FileRead { path: text }
             | Drift { what: text } => text.clone(),
-            SecretsChanged { added, changed, by_hand, removed, restarts, .. } => labelled(&[
-                ("new:", added),
-                ("another value:", changed),
-                ("this undoes `disco secret set` of", by_hand),
-                ("no longer used:", removed),
-                ("restarts", restarts),
-            ]),
+            SecretsChanged { added, changed, by_hand, removed, restarts, only, .. } => {
+                let lists = labelled(&[
+                    ("new:", added),
+                    ("another value:", changed),
+                    ("this undoes `disco secret set` of", by_hand),
+                    ("no longer used:", removed),
+                    ("restarts", restarts),
+                ]);
+                match only {
+                    Some(label) => format!(
+                        "{lists}; devices without the label {label} keep their values (only `disco \
+                     secret set` reaches them)"
+                    ),
+                    None => lists,
+                }
+            }
             ShellRead { variables } => variables.join(", "),
             VariablesKept { missing, by_hand } => {
                 let by_hand =

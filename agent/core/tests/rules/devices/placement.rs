@@ -11,11 +11,12 @@ use disco_core::logic::plan::{self, PlannedCall};
 use disco_model::{
     base::ids::NodeId,
     cluster::node::ROLE_LABEL,
-    command::{Command, FEATURE_LEVEL_MAX},
+    command::{Command, FEATURE_LEVEL_MAX, ProjectChange},
     projects::{
         deploy::DeploySource,
         project::ProjectName,
         script::{Declaration, ModuleSet},
+        version::StackSecret,
     },
     services::{
         container::{Mount, MountSource},
@@ -201,5 +202,34 @@ fn the_plan_says_whether_a_new_placement_selects_devices() {
         assert!(line.contains(expected), "{line}");
         assert_eq!(line.contains("device"), !expected.is_empty(), "{line}");
         assert_eq!(plan::ignored_nodes(state, project, &declared), Vec::<String>::new());
+    }
+}
+
+#[test]
+fn the_plan_says_once_that_devices_which_are_left_out_keep_their_values() {
+    let mut cluster = Cluster::with_devices(1);
+    let change = ProjectChange::SecretSet { name: "URL".into(), sealed: vec![1] };
+    cluster.apply(Command::Project { project: ProjectName::FIRST, change });
+    let mut page = labelled(global("a"), "kind", "device");
+    page.env_secrets = Some([("URL".into(), "URL".into())].into());
+    cluster.set("a", page.clone());
+    cluster.set("b", page.clone());
+
+    for (only, value, expected) in [(true, 2, 1), (true, 1, 0), (false, 2, 0)] {
+        page.update.only = only.then(|| "ring=test".into());
+        let services = ["a", "b"].map(|name| (name.into(), page.clone()));
+        let declared = Declaration { services: services.into(), ..Declaration::default() };
+        let secret = StackSecret {
+            stack: "shop".into(),
+            value: vec![value].into(),
+            composition: None,
+            plain_text: None,
+        };
+        let files =
+            ModuleSet { secrets: Some([("URL".into(), secret)].into()), ..ModuleSet::default() };
+        let lines = plan::changes(&cluster.state, &ProjectName::FIRST, &declared, &files, false);
+        let remarks =
+            lines.iter().filter(|line| line.detail().contains("ring=test keep their values"));
+        assert_eq!(remarks.count(), expected, "{lines:?}");
     }
 }

@@ -5,7 +5,10 @@
 //! project's files. A `Note` has a full text, and a short one for terminals.
 
 use super::summary::Note;
-use crate::logic::state::{SecretChanges, SecretOrigin, State};
+use crate::logic::{
+    levels,
+    state::{SecretChanges, SecretOrigin, State},
+};
 use disco_model::{
     cluster::node::ROLE_LABEL,
     network::open_port::{OpenPort, PortRange},
@@ -286,6 +289,18 @@ pub(in crate::logic::plan) fn secrets(
         }
     }
 
+    // Say once that the devices which `update.only` leaves out keep the former values.
+    let limited_change = declaration.services.iter().find_map(|(name, spec)| {
+        let label = spec.update.only.as_ref().filter(|_| state.services.contains_key(name))?;
+        let mut stored = spec.secrets().filter(|secret| state.secret(project, secret).is_some());
+        Some((stored.find_map(value_if_changed)?, label))
+    });
+    if let Some((secret, label)) = limited_change
+        && state.allows(levels::TURNS)
+    {
+        by_stack.entry(&secret.stack).or_default().only = Some(label.clone());
+    }
+
     add_removed_secrets(state, project, declaration, files, &mut by_stack);
     by_stack.into_iter().map(|(stack, secrets)| secrets.into_change(stack)).collect()
 }
@@ -300,6 +315,8 @@ struct StackSecrets {
     removed: Vec<String>,
     /// The services that restart.
     restarts: BTreeSet<String>,
+    /// The label of `update.only`, if devices without it do not get a changed value.
+    only: Option<String>,
 }
 
 impl StackSecrets {
@@ -311,6 +328,7 @@ impl StackSecrets {
             by_hand: self.overwritten.into_iter().collect(),
             removed: self.removed,
             restarts: self.restarts.into_iter().collect(),
+            only: self.only,
         }
     }
 }
