@@ -7,10 +7,7 @@ use crate::{
         table::Table,
     },
 };
-use disco_model::{
-    base::listing::some_of,
-    base::{shell, units::size},
-};
+use disco_model::base::{listing::some_of, shell, units::size};
 use proto::{states::NodeState, v1};
 use serde_json::{Value, json};
 use std::cmp::Reverse;

@@ -23,7 +23,7 @@ use std::{
 
 /// A server's wait after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// An offer that has lasted this long has reached its node, so its end begins a new run of failures.
+/// An offer that has lasted this long has reached its node, so the failures are counted anew.
 const REACHED_AFTER: Duration = Duration::from_millis(DEVICE_RETRY_MS_MAX);
 /// An unused offer is replaced after this time, shortly before the other node would close the
 /// carrier. A device's offer stays until it is used.

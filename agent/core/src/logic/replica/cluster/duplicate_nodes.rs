@@ -7,7 +7,7 @@
 //! process gets no tasks to run and no Raft messages. Neither process is stopped, because only an
 //! administrator knows which machine has the right data.
 //!
-//! The copies of a device often have the same private address, and report rarely. There, the process
+//! The copies of a device often have the same private address, and report rarely. So the process
 //! that was heard first keeps its place, and the heartbeats of its standby line count as messages.
 
 use crate::logic::{
