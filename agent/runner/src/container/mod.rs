@@ -45,8 +45,10 @@ pub(crate) use netlink::namespace::{
 };
 pub use network::cleanup::clean;
 pub(crate) use network::{
-    attachment::{add_ipv6_outside_switch, adopt, reconnect, reserve},
-    veth::has_only_ipv6_route,
+    attachment::{
+        add_ipv6_outside_switch, adopt, has_containers_outside_switch, reconnect, reserve,
+    },
+    veth::{has_ipv4_route, has_only_ipv6_route, is_forwarding_ipv6, stop_forwarding_ipv6},
 };
 pub(crate) use rootfs::{mounts::protected_folders, resolv_conf};
 pub(crate) use rootless::id_map::map_of_bind_mount;

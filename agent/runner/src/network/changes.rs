@@ -8,7 +8,7 @@
 //! | name servers, search domains and options in resolv.conf | the container's resolv.conf |
 //! | the machine's addresses | the ports that are bound to one address |
 //! | the address at which other nodes reach the node | the address of private ports |
-//! | whether the node depends on IPv6 | the container gets an IPv6 address and a route |
+//! | whether the node depends on IPv6 | the container gets IPv6, until the node has IPv4 again |
 //!
 //! Nothing else needs an update. `discod links` and a rootless node's relay look the name servers
 //! up for each query. The MTU is never read: the kernel limits each new TCP connection to what its
@@ -35,7 +35,8 @@ use std::{
 };
 
 /// How long a node must depend on IPv6 before its containers get it. A machine with both families
-/// often has its IPv6 route a few seconds before its IPv4 lease, and must not be affected.
+/// often has its IPv6 route a few seconds before its IPv4 lease. If the lease takes longer, its
+/// arrival turns the machine's IPv6 forwarding off again.
 const IPV6_DELAY: Duration = Duration::from_secs(10);
 
 /// Updates the running containers now, and whenever the machine's addresses, routes or resolv.conf
@@ -67,7 +68,7 @@ pub(crate) async fn follow(
         })
         .await;
 
-        let ipv6_due = followed.ipv6_due;
+        let ipv6_due = followed.ipv6.due;
         let machine_changed = async {
             let file_changed = async {
                 files.until_changed().await;
@@ -96,15 +97,46 @@ struct FollowedNetwork {
     node_address: Option<IpAddr>,
     /// The node's resolv.conf, as all running containers have got it.
     resolv_conf: Option<NodeResolvConf>,
+    ipv6: Ipv6Fallback,
+}
+
+/// Decides when the containers get IPv6, and when they lose it again.
+#[derive(Default)]
+struct Ipv6Fallback {
     /// When the containers get IPv6, if the node still depends on it then.
-    ipv6_due: Option<Instant>,
+    due: Option<Instant>,
+    /// The machine's IPv6 forwarding was off until the containers got IPv6 in this way.
+    has_enabled_forwarding: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Ipv6Step {
+    Keep,
+    Add,
+    Remove,
+}
+
+impl Ipv6Fallback {
+    fn next_step(&mut self, depends_on_ipv6: bool, has_ipv4_route: bool, now: Instant) -> Ipv6Step {
+        if !depends_on_ipv6 {
+            self.due = None;
+            // A node without any network may get the same one back.
+            let is_over = self.has_enabled_forwarding && has_ipv4_route;
+            return if is_over { Ipv6Step::Remove } else { Ipv6Step::Keep };
+        }
+        if now < *self.due.get_or_insert(now + IPV6_DELAY) {
+            return Ipv6Step::Keep;
+        }
+        self.due = None;
+        Ipv6Step::Add
+    }
 }
 
 impl FollowedNetwork {
     /// Reads the facts again, and applies them. A failed step is repeated after the next change.
     fn update_containers(&mut self, switch: &SharedSwitch, folder: &Path) {
         if let Err(error) = self.update_ipv6(switch, folder) {
-            log::warn!("cannot give the running containers IPv6: {error}");
+            log::warn!("cannot update the IPv6 of the running containers: {error}");
         }
         if let Err(error) = self.update_resolv_conf(folder) {
             log::warn!("cannot update the resolv.conf of the running containers: {error}");
@@ -124,22 +156,61 @@ impl FollowedNetwork {
         Ok(())
     }
 
-    /// Gives the containers IPv6 once the node has depended on it for `IPV6_DELAY`.
+    /// Gives the containers IPv6 once the node has depended on it for `IPV6_DELAY`. If that has
+    /// turned the machine's IPv6 forwarding on, undoes both when the node has IPv4 again.
     fn update_ipv6(&mut self, switch: &SharedSwitch, folder: &Path) -> io::Result<()> {
-        let has_ipv6_address = self.node_address.is_some_and(|address| address.is_ipv6());
         // A node without root carries only IPv4.
-        if is_rootless() || !(has_ipv6_address || container::has_only_ipv6_route()) {
-            self.ipv6_due = None;
+        if is_rootless() {
             return Ok(());
         }
-        let now = Instant::now();
-        if now < *self.ipv6_due.get_or_insert(now + IPV6_DELAY) {
-            return Ok(());
+        let has_ipv6_address = self.node_address.is_some_and(|address| address.is_ipv6());
+        let depends_on_ipv6 = has_ipv6_address || container::has_only_ipv6_route();
+        match self.ipv6.next_step(depends_on_ipv6, container::has_ipv4_route(), Instant::now()) {
+            Ipv6Step::Keep => Ok(()),
+            Ipv6Step::Add => {
+                let mut switch = switch.lock();
+                let was_forwarding = container::is_forwarding_ipv6();
+                let in_switch = switch.add_ipv6_to_containers(has_ipv6_address);
+                let outside = container::add_ipv6_outside_switch(folder);
+                self.ipv6.has_enabled_forwarding |=
+                    !was_forwarding && container::is_forwarding_ipv6();
+                in_switch.and(outside)
+            }
+            Ipv6Step::Remove => {
+                // The lock keeps a starting container from relying on the forwarding meanwhile.
+                let mut switch = switch.lock();
+                if !container::has_containers_outside_switch(folder)? && switch.remove_ipv6()? {
+                    container::stop_forwarding_ipv6()?;
+                    self.ipv6.has_enabled_forwarding = false;
+                }
+                Ok(())
+            }
         }
+    }
+}
 
-        self.ipv6_due = None;
-        let mut switch = switch.lock();
-        let in_switch = switch.add_ipv6_to_containers(has_ipv6_address);
-        in_switch.and(container::add_ipv6_outside_switch(folder))
+#[cfg(test)]
+mod tests {
+    use super::{Ipv6Step::*, *};
+
+    #[test]
+    fn a_lease_within_the_delay_changes_nothing() {
+        let (mut ipv6, boot) = (Ipv6Fallback::default(), Instant::now());
+        assert_eq!(ipv6.next_step(true, false, boot), Keep);
+        assert_eq!(ipv6.next_step(false, true, boot + IPV6_DELAY / 2), Keep);
+        assert_eq!(ipv6.next_step(true, false, boot + IPV6_DELAY), Keep);
+    }
+
+    #[test]
+    fn a_late_lease_ends_only_the_forwarding_that_the_runner_has_enabled() {
+        let (mut ipv6, boot) = (Ipv6Fallback::default(), Instant::now());
+        let later = boot + IPV6_DELAY;
+        assert_eq!(ipv6.next_step(true, false, boot), Keep);
+        assert_eq!(ipv6.next_step(true, false, later), Add);
+        assert_eq!(ipv6.next_step(false, true, later), Keep);
+
+        ipv6.has_enabled_forwarding = true;
+        assert_eq!(ipv6.next_step(false, false, later), Keep, "the node has no network");
+        assert_eq!(ipv6.next_step(false, true, later), Remove);
     }
 }

@@ -210,6 +210,11 @@ pub(crate) fn add_ipv6_outside_switch(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Whether a task's container is connected straight to the machine. `folder` has the task records.
+pub(crate) fn has_containers_outside_switch(folder: &Path) -> io::Result<bool> {
+    Ok(all_in(folder)?.into_iter().any(|task| task.network.is_some()))
+}
+
 /// Returns the machine's end of the task's veth pair, if the task's container is connected straight
 /// to the machine.
 fn host_interface_of(task: &TaskFile) -> Option<HostInterface> {

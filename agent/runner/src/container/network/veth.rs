@@ -47,6 +47,7 @@ pub(super) const PREFIX_6: [u16; 4] = [0xfdd1, 0x5c0d, 0x15c0, 1];
 /// How they begin if they serve only for the connections that a container makes.
 pub(in crate::container) const OUTGOING_PREFIX_6: [u16; 4] = [0xfdd1, 0x5c0d, 0x15c0, 2];
 const TRIES: u16 = 256;
+const FORWARDING_6: &str = "/proc/sys/net/ipv6/conf/all/forwarding";
 
 /// A routing table.
 const DNS_ROUTING_TABLE: u8 = 53;
@@ -171,7 +172,7 @@ impl HostInterface {
         turn_on("/proc/sys/net/ipv4/ip_forward")?;
         if self.address_6.is_some() {
             keep_routes()?;
-            turn_on("/proc/sys/net/ipv6/conf/all/forwarding")?;
+            turn_on(FORWARDING_6)?;
         }
         Ok(())
     }
@@ -179,6 +180,15 @@ impl HostInterface {
     pub(in crate::container) fn addresses(self) -> impl Iterator<Item = IpAddr> {
         [IpAddr::V4(self.address)].into_iter().chain(self.address_6.map(IpAddr::V6))
     }
+}
+
+/// Whether the machine forwards IPv6 packets.
+pub(crate) fn is_forwarding_ipv6() -> bool {
+    fs::read_to_string(FORWARDING_6).is_ok_and(|value| value.trim() != "0")
+}
+
+pub(crate) fn stop_forwarding_ipv6() -> io::Result<()> {
+    fs::write(FORWARDING_6, "0")
 }
 
 fn turn_on(setting: &str) -> io::Result<()> {
@@ -206,9 +216,13 @@ fn needs_ipv6(host: IpAddr) -> bool {
 
 /// Whether the machine has a default route for IPv6, and none for IPv4.
 pub(crate) fn has_only_ipv6_route() -> bool {
-    let read = |path| fs::read_to_string(path).unwrap_or_default();
-    !has_default_route(&read("/proc/net/route"))
-        && has_ipv6_default_route(&read("/proc/net/ipv6_route"))
+    let routes = fs::read_to_string("/proc/net/ipv6_route").unwrap_or_default();
+    !has_ipv4_route() && has_ipv6_default_route(&routes)
+}
+
+/// Whether the machine has a default route for IPv4.
+pub(crate) fn has_ipv4_route() -> bool {
+    has_default_route(&fs::read_to_string("/proc/net/route").unwrap_or_default())
 }
 
 /// Whether the running container with this `network` and the address `ip` lacks `ip_6`, and should

@@ -295,6 +295,19 @@ impl SwitchNamespace {
         result
     }
 
+    /// Makes the switch refuse the containers' outgoing IPv6 packets, so that they use IPv4 at once.
+    /// Saves that in the switch's record in `folder`. The containers keep their addresses.
+    pub(super) fn remove_outgoing_ipv6(&mut self, folder: &Path) -> io::Result<()> {
+        inside(&self.network, || {
+            // Ignore an error: there is no such route while the machine has no IPv6 address.
+            let anywhere = Ipv6Addr::UNSPECIFIED.into();
+            let _ = send_requests(ROUTE_PROTOCOL, &[routes::delete_route(anywhere)]);
+            Ok(())
+        })?;
+        self.record.has_outgoing_ipv6 = None;
+        self.record.write(folder)
+    }
+
     /// Routes the containers' outgoing IPv6 packets to the machine while it has an IPv6 address.
     /// Otherwise the switch refuses them at once. The machine could not do that, because an error
     /// from its link-local address is not forwarded to the container.

@@ -288,6 +288,19 @@ impl Switch {
         result
     }
 
+    /// Stops carrying the containers' outgoing IPv6, unless a container has the option `ipv6`, or the
+    /// node's ports use IPv6. Returns whether the switch now does without the machine's IPv6
+    /// forwarding.
+    pub(crate) fn remove_ipv6(&mut self) -> io::Result<bool> {
+        if self.has_ipv6() || self.containers.values().any(|container| container.wants_ipv6) {
+            return Ok(false);
+        }
+        if let Some(namespace) = &mut self.namespace {
+            namespace.remove_outgoing_ipv6(&self.folder)?;
+        }
+        Ok(true)
+    }
+
     /// Registers a container that an earlier runner has started. If that runner's switch has
     /// survived, the container is still connected; otherwise it is connected again. Call
     /// `repair_rules` after the last container, to open their ports.
