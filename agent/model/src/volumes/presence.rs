@@ -178,7 +178,7 @@ impl FolderRecord {
         }
         self.since = self.since.max(order.since);
 
-        let needs_files = needs_files.filter(|_| !self.is_accepted);
+        let needs_files = if self.is_accepted { None } else { needs_files };
         let known = Known { is_filled: false, needs_files, place: self.place.as_ref() };
         let presence = decide(known, found);
         let refused_at = self.refused_at.take();

@@ -1,6 +1,8 @@
 //! Deletes, compares and syncs folders that hold the files of containers.
 
 pub mod durable;
+#[cfg(target_os = "linux")]
+pub mod mount_table;
 pub mod sums;
 #[cfg(target_os = "linux")]
 pub mod volatile;

@@ -18,7 +18,6 @@ mod file_system;
 mod inspection;
 pub mod loop_volume;
 pub(crate) mod mirrored;
-pub mod mount_table;
 pub mod neighbours;
 pub(crate) mod owners;
 pub mod paths;

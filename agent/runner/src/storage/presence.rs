@@ -4,7 +4,7 @@
 //! The node remembers where it has seen each bind-mounted folder in one file for all tasks. All
 //! functions here block, possibly for long if a network share does not answer.
 
-use super::{loop_volume, mount_table};
+use super::loop_volume;
 use crate::{
     error::{RunnerError, cannot},
     record::{self, TaskFile, TaskRecords},
@@ -20,13 +20,12 @@ use disco_model::{
         },
     },
 };
-use disco_os::{disk, process, user_namespace::with_all_files};
-use rustix::fs::{Mode, OFlags};
+use disco_os::{disk, folder::mount_table, process, user_namespace::with_all_files};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     io::{self, ErrorKind},
-    os::{fd::AsRawFd, unix::fs::MetadataExt},
+    os::unix::fs::MetadataExt,
     path::Path,
     sync::{Mutex, PoisonError},
     time::UNIX_EPOCH,
@@ -50,7 +49,7 @@ pub(crate) fn check_volume(
 ) -> Result<(), RunnerError> {
     let is_filled = order.filled_volumes.contains(&number);
     // A new volume inherits the backups of an earlier one with its name, but not their data.
-    let needs_files = order.had_data.get(&number).copied().filter(|_| is_filled);
+    let needs_files = if is_filled { order.had_data.get(&number).copied() } else { None };
     let content = match fs::symlink_metadata(path) {
         Ok(_) if needs_files.is_some() => content_of_volume(path),
         Ok(_) => Content::Data,
@@ -326,17 +325,12 @@ fn examine(path: &str) -> Found {
 
 /// Returns the mount on which `path` is, or `None` if the path cannot be opened.
 fn mount_of(path: &Path) -> Option<MountIdentity> {
-    // Ask the kernel, because the path may lead through links, and mounts may hide each other.
-    let opened = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
-    let about = fs::read_to_string(format!("/proc/self/fdinfo/{}", opened.as_raw_fd())).ok()?;
-    let id = about.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim();
     let table = mount_table::read("self").ok()?;
-    let mount = mount_table::parse(&table).into_iter().find(|mount| mount.id == id)?;
+    let mount = mount_table::find(&table, path)?;
 
     let created = fs::metadata(&mount.point).and_then(|top| top.created()).ok();
-    let is_zram = mount.source.starts_with("/dev/zram");
     Some(MountIdentity {
-        file_system: if is_zram { "zram" } else { mount.file_system }.into(),
+        file_system: if mount.is_on_zram() { "zram" } else { mount.file_system }.into(),
         created: created.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map(|at| at.as_secs()),
         point: mount.point,
         root: mount.root,

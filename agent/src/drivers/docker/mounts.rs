@@ -7,12 +7,10 @@ use disco_model::{
     services::container::contains,
     volumes::neighbours::{Neighbour, NeighbourIdentity},
 };
+use disco_os::folder::mount_table::{self, Mount, parse, unescape};
 use disco_runner::{
     record,
-    storage::{
-        mount_table::{self, Mount, parse, unescape},
-        neighbours::{CONTAINER_LABEL_PREFIX, namespace_of, namespaces},
-    },
+    storage::neighbours::{CONTAINER_LABEL_PREFIX, namespace_of, namespaces},
 };
 use std::{
     fs, io,
