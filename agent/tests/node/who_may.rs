@@ -392,6 +392,15 @@ fn each_caller_may_call_what_the_table_says_and_nothing_else() {
             Some("denied"),
             "the login `{name}` deletes a node's caches"
         );
+        let refused = testkit::daemon::block_on(async |spawner: Spawner| {
+            let trials = v1::UsageRequest { tries_containers: true, ..Default::default() };
+            caller.channel(&spawner, &leader.address).admin_client().usage(trials).await.err()
+        });
+        assert_eq!(
+            refused.as_ref().map(proto::wire::refusal::code_of),
+            Some("denied"),
+            "the login `{name}` starts trials of containers"
+        );
     }
     assert_eq!(leader.picture(), before, "the calls must not change anything");
 }

@@ -174,18 +174,20 @@ impl RunnerHandle {
     }
 
     /// Tries what containers need from the machine, and returns why they cannot run. The list is also
-    /// empty on a node without root, and if the runner is too old or does not answer.
-    pub(crate) async fn container_obstacles(&self) -> Vec<String> {
+    /// empty on a node without root.
+    ///
+    /// # Errors
+    /// The runner is too old, or does not answer.
+    pub(crate) async fn container_obstacles(&self) -> io::Result<Vec<String>> {
         if self.is_service {
-            let Ok(stream) = resident::connect(&self.runner).await else { return Vec::new() };
-            return ask(&stream, &Request::TryContainers).await.unwrap_or_default();
+            return ask(&resident::connect(&self.runner).await?, &Request::TryContainers).await;
         }
         if disco_os::user_namespace::is_rootless() {
-            return Vec::new();
+            return Ok(Vec::new());
         }
         // This runner has the same privileges as the daemon, and may not be running.
         let folder = self.location.tasks.clone();
-        disco_os::helpers::unblock(move || disco_runner::container::obstacles(&folder)).await
+        Ok(disco_os::helpers::unblock(move || disco_runner::container::obstacles(&folder)).await)
     }
 
     /// Returns the node's support for mirrored volumes, or `None` if the runner is too old or does

@@ -14,7 +14,7 @@ use crate::{
         intent::{Finding, PlannedSteps},
     },
     provider::site_of,
-    render::old_processes,
+    render::{devices::some_of, old_processes, status::is_ready},
     script::{hooks::Script, rehearsal::rehearse},
     terminal::{
         message::{Exit, Failure, FailureContext as _},
@@ -172,7 +172,7 @@ impl Diagnosis {
         }
         // The trials are a call of their own, because the time that they take would hide a wrong clock.
         match client.usage_with_trials().await.context("cannot try containers on the nodes") {
-            Ok(trials) => self.findings.extend(container_obstacles(&trials)),
+            Ok(trials) => self.findings.extend(container_obstacles(&status, &trials)),
             Err(failure) => self.findings.push(Finding::warning("containers_fail", failure)),
         }
         for node in status.servers().filter(|node| !node.is(NodeState::Left)) {
@@ -413,18 +413,24 @@ has_run_out: problems.any(|problem| matches!(problem, Problem::NodeOutOfMemory {
 }
 
 /// Returns a warning for each reason why containers cannot run on some nodes. The devices of a fleet
-/// often have the same system, so one warning covers all nodes with the same reason.
-fn container_obstacles(usage: &v1::UsageReply) -> Vec<Finding> {
-    let mut nodes_by_obstacle: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+/// often have the same system, so one warning covers all nodes with the same reason. A ready node that
+/// has not answered gets a warning too, because nothing is known about it.
+fn container_obstacles(status: &v1::Status, usage: &v1::UsageReply) -> Vec<Finding> {
+    const NO_ANSWER: &str = "no result of the trial has arrived from there";
+    let mut nodes_by_obstacle: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for node in &usage.nodes {
-        for obstacle in node.host.iter().flat_map(|host| &host.container_obstacles) {
-            nodes_by_obstacle.entry(obstacle).or_default().push(&node.name);
+        let mut add = |obstacle| {
+            nodes_by_obstacle.entry(obstacle).or_default().push(node.name.clone());
+        };
+        if let Some(host) = &node.host {
+            host.container_obstacles.iter().map(String::as_str).for_each(add);
+        } else if status.nodes.iter().any(|it| it.id == node.node && is_ready(it)) {
+            add(NO_ANSWER);
         }
     }
 
-    let finding = |(obstacle, nodes): (&str, Vec<&str>)| {
-        let names = some_of(&nodes);
-        let failure = Failure::negative(format!("containers may not start on {names}"))
+    let finding = |(obstacle, nodes): (&str, Vec<String>)| {
+        let failure = Failure::negative(format!("containers may not start on {}", some_of(&nodes)))
             .because(obstacle)
             .hint(
                 "correct this before you deploy containers there; see docs/reference/containers.md",
@@ -521,15 +527,33 @@ mod tests {
         };
         let absent = v1::NodeUsage::default();
         let mut usage = v1::UsageReply { nodes: vec![node("n1".into(), &[]), absent] };
-        assert!(container_obstacles(&usage).is_empty());
+        let status = v1::Status::default();
+        assert!(container_obstacles(&status, &usage).is_empty());
 
         usage.nodes.push(node("pi".into(), &["no overlayfs"]));
         usage.nodes.extend((1..=12).map(|number| node(format!("s{number}"), &["no NAT"])));
-        let found = container_obstacles(&usage);
+        let found = container_obstacles(&status, &usage);
         let lines = Vec::from_iter(found.iter().map(|finding| finding.failure.in_one_line()));
         assert!(found.iter().all(|finding| !finding.stops) && lines.len() == 2, "{lines:?}");
-        assert!(lines[0].contains("s10 and 2 more") && lines[0].contains("no NAT"), "{lines:?}");
+        assert!(lines[0].contains("s3 and 9 more") && lines[0].contains("no NAT"), "{lines:?}");
         assert!(lines[1].contains("on pi") && lines[1].contains("no overlayfs"), "{lines:?}");
+    }
+
+    #[test]
+    fn a_ready_node_without_a_trial_gets_a_warning_and_an_absent_one_none() {
+        let (mut status, mut usage) = (v1::Status::default(), v1::UsageReply::default());
+        for (id, state) in [("silent", "ready"), ("absent", "lost")] {
+            status.nodes.push(v1::Node {
+                id: id.into(),
+                state: state.into(),
+                ..Default::default()
+            });
+            let (node, name) = (id.into(), id.into());
+            usage.nodes.push(v1::NodeUsage { node, name, ..Default::default() });
+        }
+        let found = container_obstacles(&status, &usage);
+        let lines = Vec::from_iter(found.iter().map(|finding| finding.failure.in_one_line()));
+        assert!(lines.len() == 1 && lines[0].contains("on silent: no result"), "{lines:?}");
     }
 
     #[test]

@@ -264,9 +264,14 @@ impl Disco for DiscoService {
         &self,
         request: Request<v1::UsageRequest>,
     ) -> Result<Response<v1::UsageReply>, Status> {
-        self.0
-            .authorizer
-            .admin_manager_or_reader(&request, "see the resource usage of nodes and tasks")?;
+        let authorizer = &self.0.authorizer;
+        if request.get_ref().tries_containers {
+            // A trial mounts file systems and loads kernel modules, as root and on every node.
+            authorizer.admin_or_manager(&request, "try containers on the nodes")?;
+        } else {
+            authorizer
+                .admin_manager_or_reader(&request, "see the resource usage of nodes and tasks")?;
+        }
         self.0.activity.note(ActivityKind::ClientRequest);
         usage::everywhere(&self.0, request.into_inner()).await.map(Response::new)
     }

@@ -118,9 +118,15 @@ pub(crate) async fn for_request(
         && let Some(host) = &mut usage.host
     {
         let obstacles = proto::with_timeout(TRIAL_MAX, api.runner.container_obstacles()).await;
-        host.container_obstacles = obstacles.unwrap_or_else(|| {
-            vec![format!("the trial of a container took more than {} s", TRIAL_MAX.as_secs())]
-        });
+        host.container_obstacles = match obstacles {
+            Some(Ok(obstacles)) => obstacles,
+            Some(Err(error)) => vec![format!(
+                "the runner has made no trial, because it is too old or does not answer: {error}"
+            )],
+            None => {
+                vec![format!("the trial of a container took more than {} s", TRIAL_MAX.as_secs())]
+            }
+        };
     }
     Ok(usage)
 }
