@@ -121,17 +121,24 @@ fn expected(
     }
 
     // The HTTP and HTTPS ports of the ingress must be reachable too, because public domain names
-    // lead there.
-    let ingress = usage
-        .nodes
-        .iter()
-        .filter(|node_usage| node_usage.node == node.id)
-        .flat_map(|node_usage| &node_usage.public)
-        .flat_map(|it| [&it.http, &it.https]);
-    ports.extend(ingress.filter_map(|address| {
-        Some((address.rsplit_once(':')?.1.parse().ok()?, Expected::Open("a public name".into())))
-    }));
+    // lead there, or devices call there.
+    let of_node = usage.nodes.iter().filter(|node_usage| node_usage.node == node.id);
+    for ingress in of_node.flat_map(|node_usage| &node_usage.public) {
+        let needed_by = caller_of(status, ingress);
+        ports.extend([&ingress.http, &ingress.https].into_iter().filter_map(|address| {
+            Some((address.rsplit_once(':')?.1.parse().ok()?, Expected::Open(needed_by.into())))
+        }));
+    }
     ports
+}
+
+/// Says for whom a node's `ingress` listens. For devices alone, it opens only its HTTPS port.
+fn caller_of(status: &v1::Status, ingress: &v1::PublicPorts) -> &'static str {
+    // The HTTP port is also missing if another program holds it.
+    let has_names = status.services.iter().any(|service| !service.public.is_empty());
+    let has_devices = status.nodes.iter().any(|node| node.uses_device_port);
+    let is_for_devices = ingress.http.is_empty() && (has_devices || !has_names);
+    if is_for_devices { "a device" } else { "a public name" }
 }
 
 /// Whether `service` declares this port, and only for UDP.
@@ -174,5 +181,24 @@ fn judge(port_label: &str, port: u16, expected: &Expected, answers: bool) -> Opt
             ))
         }
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_for_devices_is_not_blamed_on_a_public_name() {
+        let only_https = v1::PublicPorts { https: "0.0.0.0:443".into(), ..Default::default() };
+        let both = v1::PublicPorts { http: "0.0.0.0:80".into(), ..only_https.clone() };
+        let mut status = v1::Status::default();
+        assert_eq!(caller_of(&status, &only_https), "a device");
+
+        status.services.push(v1::Service { public: vec!["a.org".into()], ..Default::default() });
+        assert_eq!(caller_of(&status, &only_https), "a public name");
+        status.nodes.push(v1::Node { uses_device_port: true, ..Default::default() });
+        assert_eq!(caller_of(&status, &only_https), "a device");
+        assert_eq!(caller_of(&status, &both), "a public name");
     }
 }
