@@ -8,7 +8,9 @@ use super::{
     config::{Config, ConfigError},
     data_dir::DataDir,
 };
-use crate::drivers::{inbox::ReplicaHandle, programs::ProgramStore};
+use crate::drivers::{
+    api::clients::devices::enrolment::Progress, inbox::ReplicaHandle, programs::ProgramStore,
+};
 use disco_model::io::Input;
 use disco_os::syscall;
 use std::{
@@ -17,6 +19,8 @@ use std::{
 };
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// How often a new device looks for its first address.
+const FIRST_LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Returns the address to advertise, and saves it. If the machine has no usable address, a node that
 /// belongs to a cluster (`has_identity`) keeps its last one, so that it can start its tasks without
@@ -54,6 +58,26 @@ pub(super) fn at_start(
     }
     log::warn!("{error}; the node keeps its last address, {last}");
     Ok(last.to_string())
+}
+
+/// Like [`at_start`], for a device that has yet to join: waits until the machine has a usable
+/// address. The daemon does not exit, because the service manager would start it each second.
+pub(super) async fn await_first(config: &mut Config, data_dir: &DataDir) -> String {
+    let has_identity = false;
+    let mut has_told = false;
+    loop {
+        match at_start(config, data_dir, has_identity) {
+            Ok(address) => return address,
+            Err(error) if !has_told => {
+                has_told = true;
+                log::warn!("waiting for a network: {error}");
+                Progress::Waiting(error.to_string()).tell(data_dir.path()).await;
+            }
+            Err(_) => {}
+        }
+        async_io::Timer::after(FIRST_LOOK_EVERY).await;
+        config.update_default_listen();
+    }
 }
 
 /// Restarts the daemon when no network interface has the advertised address any more, and the

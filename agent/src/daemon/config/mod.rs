@@ -232,6 +232,13 @@ impl Config {
             .ok_or_else(|| ConfigError::NoAddress { interface: interface() })
     }
 
+    /// Chooses the default of `listen` again, because it depends on the machine's addresses.
+    pub(crate) fn update_default_listen(&mut self) {
+        if self.has_default_listen {
+            self.listen = listens_by_default(self.advertise.as_deref(), &machine_addresses());
+        }
+    }
+
     /// The token to join with. Only this function reads the token file, so the file can safely be
     /// deleted after the node has joined.
     ///

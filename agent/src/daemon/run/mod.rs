@@ -297,13 +297,13 @@ async fn node(
     };
     let signals =
         Signals::new(signals_fd).map_err(|error| RunError::System("read signals", error))?;
-    let advertised = address::at_start(&mut config, &data_dir, has_identity)?;
     // Box this future to save memory. Otherwise each poll of `node` would reserve stack space for
     // it, even long after it has finished.
     let obtain_identity: Pin<Box<dyn Future<Output = _>>> = Box::pin(async {
-        let identity = identity_or_new(&data_dir, &config, advertised.clone(), spawner.clone());
-        // `or` polls the second future only if the first one has to wait for other nodes. So a node
-        // that has an identity, or creates a cluster at once, counts as started when it listens.
+        let identity = address_and_identity(&data_dir, &mut config, has_identity, spawner.clone());
+        // `or` polls the second future only if the first one has to wait for a network or for other
+        // nodes. So a node that has an identity, or creates a cluster at once, counts as started
+        // when it listens.
         or(identity, ServiceManager::serve_while_joining()).await.map(Some)
     });
     let stop = async {
@@ -311,7 +311,7 @@ async fn node(
         Ok(None)
     };
     match or(obtain_identity, stop).await? {
-        Some(identity) => Ok(start_node(
+        Some((advertised, identity)) => Ok(start_node(
             config,
             (data_dir, store_check),
             identity,
@@ -324,6 +324,23 @@ async fn node(
         .await),
         None => Ok(LoopExit { failed: false, why: "asked to stop".into() }),
     }
+}
+
+/// Returns the address at which other nodes reach this node, and the node's identity. A device that
+/// has yet to join waits for an address, because it may boot before its router.
+async fn address_and_identity(
+    data_dir: &DataDir,
+    config: &mut Config,
+    has_identity: bool,
+    spawner: Spawner,
+) -> Result<(String, Identity), RunError> {
+    let advertised = if !has_identity && enrolment::token(data_dir).is_some() {
+        address::await_first(config, data_dir).await
+    } else {
+        address::at_start(config, data_dir, has_identity)?
+    };
+    let identity = identity_or_new(data_dir, config, advertised.clone(), spawner).await?;
+    Ok((advertised, identity))
 }
 
 /// Reads the node's identity from disk. If there is none yet, joins a cluster or creates
