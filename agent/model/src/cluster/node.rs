@@ -26,6 +26,19 @@ pub const DEVICE_PORT_LEVEL: u32 = 15;
 /// The label that each device has, with the value `device`.
 pub const ROLE_LABEL: &str = "disco.role";
 
+/// Marks the `labels` of a join request as those of a device. The cluster then refuses a token for
+/// servers, with which a computer in a shop could get the cluster's keys.
+pub fn request_device_role(labels: &mut BTreeMap<String, String>) {
+    labels.insert(ROLE_LABEL.into(), Role::Device.as_str().into());
+}
+
+/// Returns `address`, which is `host` or `host:port`, with the port [`DEVICE_PORT`].
+pub fn at_device_port(address: &str) -> String {
+    let host_and_port = address.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+    let host = host_and_port.map_or(address, |(host, _)| host);
+    format!("{host}:{DEVICE_PORT}")
+}
+
 /// What the cluster knows about a machine that runs `discod`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct NodeRecord {
@@ -310,4 +323,17 @@ pub fn is_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let plain = text.len() <= ADDRESS_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
     plain && !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_device_port_replaces_a_port_or_is_added() {
+        for host in ["a.org", "10.0.0.1", "[fd00::1]"] {
+            assert_eq!(at_device_port(host), format!("{host}:443"));
+            assert_eq!(at_device_port(&format!("{host}:5080")), format!("{host}:443"));
+        }
+    }
 }

@@ -42,6 +42,8 @@ pub(super) struct RoutingTable {
     pub network: Option<AddressRange>,
     /// See `IngressTable::admits_devices`.
     pub admits_devices: bool,
+    /// The opposite of `IngressTable::is_empty`.
+    has_work: bool,
     /// The hosts for which the cluster orders certificates. `None` counts as all hosts.
     acme_hosts: Option<Vec<String>>,
     /// For each service, its routes that restrict access to only a part of a host, such as
@@ -66,6 +68,7 @@ impl RoutingTable {
     /// skipped.
     pub(super) fn new(received: IngressTable) -> RoutingTable {
         let mut table = RoutingTable {
+            has_work: !received.is_empty(),
             // The thumbprint of the ACME account's key, for answering HTTP-01 challenges.
             thumbprint: received.thumbprint,
             trusted_proxies: received.trusted_proxies,
@@ -105,7 +108,7 @@ impl RoutingTable {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        !self.has_routes() && !self.admits_devices
+        !self.has_work
     }
 
     pub(super) fn has_certificates(&self) -> bool {

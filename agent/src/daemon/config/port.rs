@@ -33,7 +33,7 @@ pub(crate) fn open_port(config: &Config, is_device: bool) -> io::Result<TcpSocke
     let other_address = SocketAddr::new(all, config.listen.port());
     let second = match listen_on_one_family(other_address) {
         Ok(socket) => Some(socket),
-        // The kernel has no IPv6.
+        // A kernel without IPv6 refuses this address. That is the owner's choice, and worth no warning.
         Err(error) if is_foreign_address(&error) => None,
         Err(error) => {
             log::warn!("cannot listen on {other_address}, but only on {}: {error}", config.listen);

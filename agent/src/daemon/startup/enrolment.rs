@@ -12,7 +12,7 @@ use crate::{
 };
 use disco_model::{
     base::{ids::NodeId, limits::NAME_BYTES_MAX},
-    cluster::node::{ROLE_LABEL, Role},
+    cluster::node::request_device_role,
 };
 use disco_os::{folder::volatile, machine, plain_file, process};
 use disco_pki::{JoinToken, KeyFiles};
@@ -73,9 +73,8 @@ pub(in crate::daemon) async fn enrol(
     let key = KeyFiles::new(data_dir.path()).key_or_new()?;
     let node = disco_pki::node_of(&disco_pki::public_key(&key)?);
     let name = config.name.clone().unwrap_or_else(|| unique_name(&machine::name(), node));
-    // With this label, the cluster refuses a token for servers.
     let mut config = config.clone();
-    config.labels.insert(ROLE_LABEL.into(), Role::Device.as_str().into());
+    request_device_role(&mut config.labels);
 
     loop {
         let (token, name, address) = (Some(token.clone()), name.clone(), address.clone());

@@ -8,7 +8,7 @@
 //! cluster names. So it needs no other port to find a new leader or a restored cluster.
 
 use super::Peers;
-use disco_model::{cluster::node::DEVICE_PORT, io::Input, query::ManagerAddress};
+use disco_model::{cluster::node::at_device_port, io::Input, query::ManagerAddress};
 use std::sync::MutexGuard;
 
 /// A device's way to the leader.
@@ -67,12 +67,6 @@ impl Peers {
     fn route(&self) -> MutexGuard<'_, Option<EnrolledRoute>> {
         self.0.route.lock().expect("no code that holds this lock can panic")
     }
-}
-
-/// Replaces the port of `host:port` by the port for devices.
-fn at_device_port(address: &str) -> String {
-    let host = address.rsplit_once(':').map_or(address, |(host, _port)| host);
-    format!("{host}:{DEVICE_PORT}")
 }
 
 /// Sorts the addresses that a device has yet to try, of which the last comes first, after a manager

@@ -17,7 +17,7 @@ use crate::{
 use disco_model::{
     base::shell,
     cluster::{
-        node::{DEVICE_PORT, DEVICE_PORT_LEVEL, PORT, Role},
+        node::{DEVICE_PORT, DEVICE_PORT_LEVEL, PORT, Role, at_device_port},
         seeds::is_list,
     },
     network::open_port::OpenPort,
@@ -157,18 +157,15 @@ fn publishes_device_port(service: &v1::Service) -> bool {
 
 /// Returns the name or address at which a device can reach the cluster. A DNS name is best, because it
 /// survives a move of the server. In a cloud, the nodes' own addresses are private.
-fn server_for_devices(status: &v1::Status, at_device_port: bool) -> String {
+fn server_for_devices(status: &v1::Status, uses_device_port: bool) -> String {
     let leader = status.leader.as_ref();
     let address = (status.seeds.clone().filter(|seed| !seed.is_empty() && !is_list(seed)))
         .or_else(|| status.public_address.clone())
         .or_else(|| status.public_node_addresses.get(leader?).cloned())
         .or_else(|| ManagerList::of(status).addresses.into_iter().next())
         .unwrap_or_else(|| "SERVER".into());
-    if at_device_port {
-        let host_and_port =
-            address.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
-        let host = host_and_port.map_or(address.as_str(), |(host, _)| host);
-        return format!("{host}:{DEVICE_PORT}");
+    if uses_device_port {
+        return at_device_port(&address);
     }
     address.strip_suffix(&format!(":{PORT}")).unwrap_or(&address).to_owned()
 }

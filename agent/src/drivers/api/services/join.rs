@@ -19,7 +19,7 @@ use disco_model::{
         codec,
         limits::{ADDRESS_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX},
     },
-    cluster::node::{ROLE_LABEL, Role},
+    cluster::node::request_device_role,
     cluster::program::FEATURE_LEVEL_MIN,
     cluster::token::{PresentedToken, TokenKey},
     command::JoiningNode,
@@ -163,15 +163,15 @@ impl Api {
         Ok(Ask::Join { token, node })
     }
 
-    /// Like `joining`, for a request that a manager has received. At the port for devices, the node
-    /// gets the label with which the cluster refuses a token for servers.
+    /// Like `joining`, for a request that a manager has received. Whoever calls at the port for
+    /// devices asks to be a device, as if `discod install` had set it up.
     pub(crate) fn forwarded_join(&self, forwarded: v1::JoinForward) -> Result<Ask, Status> {
         let request = forwarded.request.ok_or_else(|| refuse("invalid", "`request` is missing"))?;
         let mut question = self.joining(request, &forwarded.session)?;
         if forwarded.is_at_device_port
             && let Ask::Join { node, .. } = &mut question
         {
-            node.labels.insert(ROLE_LABEL.into(), Role::Device.as_str().into());
+            request_device_role(&mut node.labels);
         }
         Ok(question)
     }
