@@ -64,7 +64,7 @@ const CHECKS: &[Check] = &[
     ("containers share an NFS export, and a silent server holds up nothing else", nfs::shares),
     (
         "a device boots whether it can join or not, and says what it lacks",
-        device::from_card_to_node,
+        device::from_card_to_container,
     ),
 ];
 

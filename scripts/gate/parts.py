@@ -356,6 +356,7 @@ FULL = [
         "machine",
         after=["compile:machine", "static", "tools:pc"],
         needs=["e2fsprogs", "iproute2", "passwd", "systemd", "util-linux"],
+        slow=True,
         env=STATIC,
         expand=whole(),
     ),

@@ -1,10 +1,10 @@
-//! A device from its SD card until it has joined. Its system is in memory at first, its server is
-//! off, and its kernel lacks modules, as that of a Jetson does.
+//! A device from its SD card to its first container. Its system is in memory at first, its server is
+//! off, its network comes late, and its kernel lacks modules, as that of a Jetson does.
 
-use super::{INSTALLED, Node, run, until};
+use super::{INSTALLED, Node, nfs::push_image, run, until};
 use disco_provider::unit;
 use proto::v1;
-use std::fs;
+use std::{fs, net::UdpSocket, thread};
 use testkit::{daemon::Daemon, programs};
 
 const SERVER: &str = "127.0.0.2:5090";
@@ -27,11 +27,12 @@ rm -rf /etc/systemd/system/*.wants /lib/systemd/system/multi-user.target.wants
 printf '[Unit]\nWants=multi-user.target\nAfter=multi-user.target\n[Service]\nType=oneshot\nExecStart=touch /run/booted\n' \
     >/etc/systemd/system/last-stage.service
 mkdir -p /etc/systemd/system/disco.service.d
-printf '[Service]\nWatchdogSec=10\n' >/etc/systemd/system/disco.service.d/short.conf"#;
+printf '[Service]\nStandardOutput=append:/run/disco.log\n' >/etc/systemd/system/disco.service.d/log.conf"#;
+const SHORT_WATCHDOG: &str = "/etc/systemd/system/disco.service.d/watchdog.conf";
 const DISK: &str = "set -e; truncate -s 600M /run/disk.img; mkfs.ext4 -q /run/disk.img
 mkdir -p /run/disk; mount -o loop /run/disk.img /run/disk
 for name in disco disco-runner; do
-    mkdir -p /run/disk/$name /var/lib/$name; mount --bind /run/disk/$name /var/lib/$name
+    mkdir -p -m 700 /run/disk/$name /var/lib/$name; mount --bind /run/disk/$name /var/lib/$name
 done";
 const POWER_OFF: &str = "systemctl daemon-reload; rm -f /run/booted; systemctl stop multi-user.target \
                          disco disco-runner";
@@ -46,15 +47,17 @@ struct Fleet {
     token: String,
 }
 
-pub fn from_card_to_node() {
+pub fn from_card_to_container() {
     run(&format!("umount -l {} 2>/dev/null; {}", unit::RUNNER_FOLDER, unit::REMOVAL));
     run(MODULES);
     run(BOOT_UNITS);
     let mut fleet = Fleet::start();
-    let steps: [Step; 3] = [
+    let steps: [Step; 5] = [
         ("a system in memory is refused, and does not join", in_memory),
         ("a card that cannot join finishes booting", boots_without_a_server),
         ("missing modules are a warning", warns_about_modules),
+        ("a container resolves names once the network is there", follows_a_late_network),
+        ("missing modules are a problem once a task needs them", needs_the_modules),
     ];
     for (name, step) in steps {
         step(&mut fleet);
@@ -69,13 +72,12 @@ fn in_memory(fleet: &mut Fleet) {
     assert!(!fs::exists(unit::CONFIG).expect("root may look"), "a refusal must change nothing");
 
     fleet.install("--root /");
-    // Without an address, the daemon exits, and is started again.
     boot();
+    until_it_says("waiting for a network");
+    let waiting = INSTALLED.pid();
     run("ip address add 192.0.2.1/32 dev lo");
-    boot();
-    until("the card says why it does not join", || {
-        journal().contains("is in memory").then_some(())
-    });
+    until_it_says("is in memory");
+    assert_eq!(INSTALLED.pid(), waiting, "the daemon must wait for its address");
     assert!(fleet.device().is_none());
 }
 
@@ -84,11 +86,11 @@ fn boots_without_a_server(fleet: &mut Fleet) {
     run(DISK);
     fleet.install("--root /");
     fleet.daemon.stop();
+    let watchdog = format!("[Service]\nWatchdogSec={WATCHDOG_US}us\n");
+    fs::write(SHORT_WATCHDOG, watchdog).expect("root may do this");
     boot();
     assert!(run("systemctl show -P After multi-user.target").contains(unit::UNIT));
-    until("the card says why it has not joined", || {
-        journal().contains("cannot join yet").then_some(())
-    });
+    until_it_says("cannot join yet");
 
     let waiting = INSTALLED.pid();
     let time_us = |property| -> u64 {
@@ -104,6 +106,8 @@ fn boots_without_a_server(fleet: &mut Fleet) {
         (![0, waiting].contains(&INSTALLED.pid())).then_some(())
     });
 
+    // From its next start on, the daemon has its usual time limit.
+    fs::remove_file(SHORT_WATCHDOG).expect("the file exists");
     fleet.daemon.start();
     until("the device joins", || fleet.device().filter(|node| node.state == "ready"));
 }
@@ -121,7 +125,63 @@ fn warns_about_modules(fleet: &mut Fleet) {
     until("the doctor names the device and its missing options", || {
         fleet.doctors_warning().filter(|warning| warning.contains(&missing))
     });
-    assert!(!fleet.has_network_problem());
+}
+
+fn follows_a_late_network(fleet: &mut Fleet) {
+    // The server stays within reach, because it has a loopback address.
+    run("ip address del 192.0.2.1/32 dev lo; echo '# no lease yet' >/etc/resolv.conf");
+    boot();
+    push_image(&fleet.server);
+    let script = "until nslookup -type=a till.example | grep 192.0.2.7; do echo unknown; sleep 1; \
+                  done; sleep 1000000";
+    fleet.deploy("till", script, "network: 'host'");
+    let has_printed = |text: &str| {
+        let found = run(&format!("grep -rlF {text} {}/logs; true", unit::DATA_DIR));
+        (!found.is_empty()).then_some(())
+    };
+    until("the container finds no name", || has_printed("unknown"));
+    let running_task = || fleet.service("till")?.tasks.into_iter().find(|it| it.state == "running");
+    let before = until("the container runs", running_task);
+
+    // The lease has another address than the last one, so the daemon restarts.
+    run("ip address add 192.0.2.2/32 dev lo");
+    serve_names("192.0.2.2:53");
+    run("echo nameserver 192.0.2.2 >/etc/resolv.new; mv /etc/resolv.new /etc/resolv.conf");
+    until("the container finds the name", || has_printed("192.0.2.7"));
+    until_it_says("has changed from 192.0.2.1");
+    until("the daemon answers again", || {
+        fleet.doctors_warning().filter(|it| it.contains("NFT_CT"))
+    });
+    assert_eq!(until("the container still runs", running_task).pid, before.pid);
+    assert!(fs::exists(format!("/proc/{}", before.pid)).expect("root may look"));
+    assert!(!fleet.has_network_problem(), "no task needs the missing modules yet");
+}
+
+fn needs_the_modules(fleet: &mut Fleet) {
+    fleet.deploy("web", "sleep 1000000", "ports: [80]");
+    until("the task's failure names the options", || {
+        let web = fleet.service("web")?;
+        let mut errors = web.tasks.iter().map(|task| &task.last_error).chain([&web.roll_problem]);
+        errors.any(|error| error.contains("lacks nftables options (NFT_CT, NFT_NAT")).then_some(())
+    });
+    until("the status has a problem", || fleet.has_network_problem().then_some(()));
+}
+
+/// Answers each DNS query at `address` with 192.0.2.7 (RFC 1035, 4.1).
+fn serve_names(address: &str) {
+    /// A response to one question, with one answer.
+    const HEADER: [u8; 10] = [0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0];
+    /// The question's name has this A record for 60 s.
+    const ANSWER: [u8; 16] = [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 192, 0, 2, 7];
+    let socket = UdpSocket::bind(address).expect("the port is free");
+    thread::spawn(move || {
+        let mut query = [0; 512];
+        while let Ok((length, caller)) = socket.recv_from(&mut query) {
+            let (id, question) = (&query[..2], &query[12..length]);
+            let reply = [id, HEADER.as_slice(), question, ANSWER.as_slice()].concat();
+            let _ = socket.send_to(&reply, caller);
+        }
+    });
 }
 
 /// Starts the enabled units as a boot does, and waits for the last one.
@@ -131,13 +191,18 @@ fn boot() {
     until("the boot ends", || fs::exists("/run/booted").ok()?.then_some(()));
 }
 
-fn journal() -> String {
-    run("journalctl --no-pager -n 20 -u disco")
+fn daemons_log() -> String {
+    fs::read_to_string("/run/disco.log").unwrap_or_default()
+}
+
+fn until_it_says(words: &str) {
+    until(words, || daemons_log().contains(words).then_some(()));
 }
 
 impl Fleet {
     fn start() -> Fleet {
-        let mut daemon = Daemon::placed(SERVER, SERVER, None, "name = \"hub\"\noriginate = true\n");
+        let config = "name = \"hub\"\ncluster_name = \"m\"\noriginate = true\n";
+        let mut daemon = Daemon::placed(SERVER, SERVER, None, config);
         daemon.start();
         let socket = daemon.data().join("control.sock").display().to_string().leak();
         let server = Node { unit: "", socket };
@@ -169,6 +234,19 @@ impl Fleet {
         warnings.find(|line| line.contains(&name)).map(String::from)
     }
 
+    /// Replaces all services by one container on the device, which runs the shell `script`.
+    fn deploy(&self, name: &str, script: &str, options: &str) {
+        self.server.configure(&format!(
+            "cluster.service('{name}', {{ image: 'box', command: ['sh', '-c', '{script}'], stop: \
+             {{ signal: 'SIGKILL' }}, replicas: 'every-node', place: {{ labels: {{ 'disco.role': \
+             'device' }} }}, {options} }});"
+        ));
+    }
+
+    fn service(&self, name: &str) -> Option<v1::Service> {
+        self.server.status()?.services.into_iter().find(|service| service.name == name)
+    }
+
     fn device(&self) -> Option<v1::Node> {
         self.server.status()?.nodes.into_iter().find(v1::Node::is_device)
     }
@@ -181,8 +259,8 @@ impl Fleet {
 
 impl Drop for Fleet {
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("{}\n{}", self.disco("status"), self.disco("doctor"));
+        if thread::panicking() {
+            eprintln!("{}\n{:#?}", daemons_log(), self.server.status());
         }
     }
 }

@@ -1,6 +1,6 @@
 //! NFS shares, against the kernel's own server.
 
-use super::{INSTALLED, run, until};
+use super::{INSTALLED, Node, run, until};
 use proto::v1;
 use std::{fs, net::TcpListener, path::Path};
 use testkit::daemon::ask;
@@ -24,7 +24,7 @@ echo '[{"Config":"config.json","Layers":["layer.tar"]}]' >manifest.json; tar cf 
 
 pub fn shares() {
     run(&format!("{TOOLS}{SERVER}{START}"));
-    push_image();
+    push_image(&INSTALLED);
     let share = "{ nfs: '127.0.0.1:/photos', at: '/p' }";
     let version_3 = "{ nfs: 'localhost:/run/export/photos', at: '/p', options: \
                      'vers=3,nolock,noac,noatime', read_only: true }";
@@ -105,7 +105,8 @@ fn fails(name: &str, why: &str) {
     });
 }
 
-fn push_image() {
+/// Gives `node` the image `box`, which has only a shell.
+pub(super) fn push_image(node: &Node) {
     run(IMAGE);
     let archive = fs::read("/run/image/all.tar").expect("the file was just created");
     let mut pieces = vec![v1::ImagePiece { name: "box".into(), ..Default::default() }];
@@ -114,7 +115,7 @@ fn push_image() {
             .chunks(16 << 10)
             .map(|data| v1::ImagePiece { data: data.into(), ..Default::default() }),
     );
-    let pushed = ask(Path::new(INSTALLED.socket), async |mut disco| {
+    let pushed = ask(Path::new(node.socket), async |mut disco| {
         let mut progress = disco.push_image(futures_lite::stream::iter(pieces)).await?.into_inner();
         while progress.message().await?.is_some() {}
         Ok(tonic::Response::new(()))
