@@ -22,7 +22,7 @@ use crate::{
         text::{Paint, plain},
     },
 };
-use disco_model::{base::listing::some_of, problem::Problem};
+use disco_model::problem::Problem;
 use disco_os::machine;
 use proto::{Spawner, states::NodeState, v1, with_timeout};
 use serde_json::{Value, json};

@@ -231,6 +231,12 @@ pub fn spec_of_level_14() -> ServiceSpec {
 pub fn spec_of_level_15() -> ServiceSpec {
     let mut spec = spec_of_level_14();
     spec.update.monitor_ms = Some(5_000);
+    for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
+        if let MountSource::Local(files) = &mut mount.source {
+            let on_devices = Some(vec![DeviceConflict::new("shop12", 3)]);
+            files.overwrite = Some(OverwriteConsent { id: 1, newest_volume: 2, on_devices });
+        }
+    }
     spec
 }
 

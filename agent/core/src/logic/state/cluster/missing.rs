@@ -276,11 +276,8 @@ impl State {
     /// also limits them to `desired_nodes`, because a user who scales down does not want to wait
     /// for more.
     pub(in crate::logic::state) fn cap_awaited_nodes(&mut self, desired_nodes: u32) {
+        let ready = self.servers().filter(|node| node.state == NodeState::Ready).count() as u32;
         let Some(origin) = &mut self.origin else { return };
-        let ready = self
-            .servers()
-            .filter(|node| node.state == NodeState::Ready && !node.is_device())
-            .count() as u32;
         let awaited = desired_nodes.min(origin.awaited_nodes);
         origin.awaited_nodes = if awaited > ready { awaited } else { 0 };
         if let Some(missing) = &mut origin.missing {
