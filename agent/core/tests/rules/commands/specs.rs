@@ -233,7 +233,7 @@ pub fn spec_of_level_15() -> ServiceSpec {
     spec.update.monitor_ms = Some(5_000);
     for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
         if let MountSource::Local(files) = &mut mount.source {
-            let on_devices = Some(vec![DeviceConflict::new("shop12", 3)]);
+            let on_devices = Some([DeviceConflict::new("shop12", 3)].into());
             files.overwrite = Some(OverwriteConsent { id: 1, newest_volume: 2, on_devices });
         }
     }
