@@ -9,10 +9,15 @@ use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     base::{digest::Digest, ids::NodeId},
     command::{Command, ProjectChange},
-    projects::project::ProjectName,
+    projects::{
+        project::ProjectName,
+        script::Declaration,
+        version::{ProjectVersion, StackSecret},
+    },
     services::{
         condition::Condition,
         container::{ContainerSpec, Image},
+        service::ServiceSpec,
         task::{
             TaskHold, TaskNumber, TaskRecord, TaskState,
             turn::{StalledDownload, TurnReport, TurnStage},
@@ -265,4 +270,53 @@ fn a_stalled_download_ends_the_wait_for_its_turn_but_not_for_a_later_version() {
     settle(&mut cluster);
     assert!(matches!(cluster.condition("web"), Condition::Progressing(_)));
     assert_eq!((programs(&cluster), programs_of(&cluster, "db")), ("a".into(), "a".into()));
+}
+
+/// Deploys `web` with this value of its variable URL.
+fn deploy(cluster: &mut Cluster, mut web: ServiceSpec, value: u8) {
+    web.env_secrets = Some([("URL".into(), "s-URL".into())].into());
+    let secret = StackSecret {
+        stack: "s".into(),
+        value: vec![value].into(),
+        composition: None,
+        plain_text: None,
+    };
+    let version = ProjectVersion {
+        files: [("cluster.js".into(), value.to_string())].into(),
+        secrets: Some([("s-URL".into(), secret)].into()),
+        ..ProjectVersion::default()
+    };
+    cluster.apply(Command::within(ProjectName::FIRST, ProjectChange::Apply(Box::new(version))));
+    let declaration =
+        Box::new(Declaration { services: [("web".into(), web)].into(), ..Declaration::default() });
+    let declare = ProjectChange::Declare { version: cluster.state.script.version, declaration };
+    assert_eq!(cluster.apply(Command::within(ProjectName::FIRST, declare)), CommandOutcome::Done);
+    cluster.settle();
+}
+
+#[test]
+fn a_device_that_is_left_out_keeps_its_values_until_a_user_sets_one() {
+    let mut cluster = Cluster::with_devices(2);
+    cluster.label(3, "ring", "test");
+    let values = |cluster: &Cluster| {
+        [2, 3].map(|node| cluster.state.tasks[&task_on(cluster, node)].secrets_fingerprint)
+    };
+    deploy(&mut cluster, page("a"), 1);
+    let (before, untouched) = (values(&cluster), task_on(&cluster, 2));
+    deploy(&mut cluster, in_ring("b"), 2);
+    assert_eq!((programs(&cluster), task_on(&cluster, 2)), ("ab".into(), untouched));
+
+    cluster.apply(Command::ServiceRestart("web".into()));
+    cluster.settle();
+    let restarted = values(&cluster);
+    assert!(
+        task_on(&cluster, 2) != untouched && restarted[0] == before[0] && restarted[1] != before[1]
+    );
+
+    let set = ProjectChange::SecretSet { name: "s-URL".into(), sealed: vec![3] };
+    assert_eq!(cluster.apply(Command::within(ProjectName::FIRST, set)), CommandOutcome::Done);
+    cluster.settle();
+    let set = values(&cluster);
+    assert!(set[0] == set[1] && !restarted.contains(&set[0]), "{set:?}");
+    assert_eq!(programs(&cluster), "ab");
 }
