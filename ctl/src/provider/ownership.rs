@@ -44,7 +44,7 @@ pub fn check_are_spare(listed: &[Entry], original: &State) -> Result<(), Failure
         resolved.map(|socket| socket.ip().to_string()).chain([address.to_owned()]).collect()
     };
     let original_addresses: Vec<String> =
-        original.nodes.values().flat_map(|node| names(&node.address)).collect();
+        original.servers().flat_map(|node| names(&node.address)).collect();
     let is_taken = |entry: &&Entry| {
         names(&entry.node_address()).iter().any(|name| original_addresses.contains(name))
     };

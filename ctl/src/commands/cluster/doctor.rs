@@ -26,7 +26,9 @@ use disco_model::problem::Problem;
 use disco_os::machine;
 use proto::{Spawner, states::NodeState, v1, with_timeout};
 use serde_json::{Value, json};
-use std::{cmp::Ordering, collections::BTreeMap, ops::RangeInclusive, time::Duration};
+use std::{
+    cmp::Ordering, collections::BTreeMap, fmt::Write as _, ops::RangeInclusive, time::Duration,
+};
 
 const VERSION: &str = env!("DISCO_VERSION");
 /// The time limit for the dry run of client.js, in which a script may wait for something that never
