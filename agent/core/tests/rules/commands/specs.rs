@@ -23,6 +23,7 @@ use disco_model::{
             PortSpec, Replicas, Reservation, RestartPolicy, RestartSpec, ServiceSpec, UpdateSpec,
         },
     },
+    volumes::local_part::DeviceConflict,
 };
 use std::collections::BTreeMap;
 
