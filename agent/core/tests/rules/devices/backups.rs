@@ -355,6 +355,11 @@ fn a_full_server_keeps_the_version_that_an_absent_device_runs_and_a_device_holds
         container.image.digest = Some(digest(number));
         deploy(&mut cluster, number, &[("collector", spec)]);
         for _ in 0..5 {
+            let downloads = [2, 3].map(|node| cluster.state.next_images_of(NodeId(node)));
+            for next in downloads.concat() {
+                cluster.report_change(next.task, |it| it.prefetched_version = Some(next.version));
+            }
+            cluster.plan();
             cluster.settle();
             cluster.advance(HOUR_MS);
         }

@@ -85,7 +85,7 @@ fn the_services_of_a_turn_return_together_unless_one_refuses_a_rollback() {
         cluster.set("db", db);
         cluster.run("web", page("b"));
         come_back(&mut cluster, 3);
-        play(&mut cluster, |_| Behaviour::Crashes);
+        play(&mut cluster, |node| if node == 3 { Behaviour::Crashes } else { Behaviour::Works });
         assert_eq!(
             (programs(&cluster), programs_of(&cluster, "db")),
             ("ba".into(), expected.into())
@@ -131,6 +131,7 @@ fn a_crash_loop_soon_after_the_turn_still_fails_it() {
     assert_eq!((programs(&cluster), cluster.condition("web")), ("bbb".into(), Condition::Ready));
 
     fail(&mut cluster, task, false);
+    cluster.plan();
     settle(&mut cluster);
     assert_eq!((programs(&cluster), task_on(&cluster, 2)), ("abb".into(), former));
     assert!(cluster.problems().concat().contains("failed on shop2"));

@@ -9,6 +9,7 @@
 //! It never waits for a device, which can catch up at any later time (`devices/fleet_key.rs`).
 
 use crate::logic::{
+    levels,
     state::{State, apply::CommandOutcome, devices::TAKE_OVER_FIRST},
     token,
 };
@@ -149,6 +150,7 @@ impl State {
         force: bool,
     ) -> CommandOutcome {
         let not_ready = self.not_ready_for_next_ca_stage();
+        let listed = self.listed(&not_ready);
         let awaits_statement = self.awaits_statement();
         let Some(rotation) = &mut self.rotation else {
             // The last stage has ended already: the client repeated its request, or another was
@@ -175,8 +177,7 @@ impl State {
             return CommandOutcome::refused("invalid", reason.into());
         }
         if !not_ready.is_empty() && !force {
-            let reason =
-                format!("the CA is not replaced yet: {} are not ready", some_of(&not_ready));
+            let reason = format!("the CA is not replaced yet: {listed} are not ready");
             return CommandOutcome::refused("waiting", reason);
         }
 
@@ -200,6 +201,11 @@ impl State {
         CommandOutcome::Done
     }
 
+    /// Joins `names` for a text that the state stores.
+    fn listed(&self, names: &[String]) -> String {
+        if self.allows(levels::TURNS) { some_of(names) } else { names.join(", ") }
+    }
+
     /// Ends the rotation, so that only the new CA is trusted. Its event names those that are left
     /// behind: the nodes and machines that were `not_ready`, and administrators with old
     /// certificates.
@@ -214,10 +220,8 @@ impl State {
         let left_behind = [not_ready, self.forget_admins_of_old_ca()].concat();
         let suffix = if left_behind.is_empty() {
             String::new()
-        } else if self.allows(crate::logic::levels::TURNS) {
-            format!("; left behind: {}", some_of(&left_behind))
         } else {
-            format!("; left behind: {}", left_behind.join(", "))
+            format!("; left behind: {}", self.listed(&left_behind))
         };
         self.event(
             "ca.replaced",
