@@ -55,7 +55,7 @@ SUBJECTS = {
         "restic containers:copied:: containers:stored:: compose/kept data/files data/restoring faults/trouble data/total-loss "
         "compose/shared-folders memprof:copies data/years data/full-disk data/first-import faults/random-data sim:everyday",
     ),
-    "devices": Subject("device fleet", "manual/fleet machine network/device-port"),
+    "devices": Subject("device fleet", "manual/fleet machine network/device-port sim:turns"),
     "dashboard": Subject("ui/ top/", "watch/dashboard cluster:live_services:: projects/ship"),
     "memory": Subject("memory cgroups hungry", "faults/small-server machine memprof:containers"),
     "losses": Subject("loss failover", "data/three-servers data/reboots data/reboots:short sim:losses"),

@@ -189,6 +189,9 @@ FULL = [
     histories("sim:everyday", whole("--mix", "refused-halfway", "--seeds", "8")),
     histories("sim:team", whole("--mix", "plan-without-base", "--seeds", "8")),
     histories("sim:absences", whole("--mix", "absence-fails-version", "--seeds", "4")),
+    # Updates of devices whose links and power fail.
+    histories("sim:turns", whole("--mix", "turn-without-way-back", "--seeds", "20")),
+    Job("sim:outages", after=["compile:sim"], patient=True, expand=whole("--mix", "turn-without-way-back", "--seeds", "1000")),
     Job("sim:devices", after=["compile:sim"], patient=True, expand=whole("--devices", "1000")),
     Job("sim:losses", after=["compile:sim"], patient=True, expand=whole("--mix", "forecast-trusts-options", "--seeds", "1000")),
     Job("sim:mutants", after=["compile:sim"], patient=True, expand=whole("--mutants", "--budget", "3000")),

@@ -28,6 +28,7 @@ GATE = [
     "sim:mirrors",
     "sim:everyday",
     "sim:team",
+    "sim:turns",
     # These need no release, so they use the second core while the first one links `discod`.
     # Their slowest tests are left to `full`, unless they are about access control, upgrades, memory or data.
     without(

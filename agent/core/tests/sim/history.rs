@@ -59,6 +59,9 @@ pub fn play_in(world: &mut World) {
     if world.options.absences {
         return crate::services::absences::play_in(world);
     }
+    if world.options.turns {
+        return crate::devices::turns::play_in(world);
+    }
     if world.options.losses {
         return crate::cluster::losses::play_in(world);
     }

@@ -16,6 +16,7 @@
 mod checkers;
 mod cluster;
 mod counts;
+mod devices;
 mod epilogue;
 mod gauntlet;
 mod history;

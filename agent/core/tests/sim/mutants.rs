@@ -254,6 +254,18 @@ mutants! {
     AbsenceFailsVersion "absence-fails-version" absences,
     // The state forgets which version a node ran before it missed an update.
     LateNodeForgetsItsVersion "late-node-forgets-its-version" absences,
+    // A device keeps the new tasks of a turn that has failed.
+    TurnWithoutWayBack "turn-without-way-back" turns,
+    // A device gets a turn for each service of a version.
+    TurnOfOneService "turn-of-one-service" turns,
+    // Each new task of a turn starts beside the former one, even on a volume.
+    TurnStartsFirst "turn-starts-first" turns,
+    // The orders on a device's disk do not say that a service is stopped.
+    StopNotStored "stop-not-stored" turns,
+    // If a service is down on one device, `up` restarts it on all.
+    RetryOnAllDevices "retry-on-all-devices" turns,
+    // A device that is lost counts as a server.
+    LostDeviceIsServer "lost-device-is-server" turns,
     // The leader takes what the script declares now, and not what the version has stored.
     ScriptDecidesAgain "script-decides-again" team,
     // A write does not name what it was planned against.
@@ -388,6 +400,11 @@ fn site(options: &mut Options) {
 fn absences(options: &mut Options) {
     everyday(options);
     (options.everyday, options.absences) = (false, true);
+}
+
+fn turns(options: &mut Options) {
+    everyday(options);
+    (options.everyday, options.turns) = (false, true);
 }
 
 fn team(options: &mut Options) {

@@ -131,10 +131,13 @@ pub struct Options {
     pub ties: bool,
     /// Whether it consists of deploys to workers that come and go (`services/absences.rs`).
     pub absences: bool,
+    /// Whether it consists of updates of devices whose links and power fail (`devices/turns.rs`).
+    pub turns: bool,
     /// Whether the everyday history has only its last part, the updates of a public service.
     pub site_only: bool,
     /// Timers fire late, at the next multiple of this time, as on a machine that saves power. A long
-    /// wait then takes few events. Messages and the events of tasks are not delayed.
+    /// wait then takes few events. Messages and the events of tasks are not delayed. With `turns`,
+    /// neither are the timers of devices.
     pub timer_slack_ms: u64,
     /// Whether removed members start again at the very end of the history.
     pub members_return: bool,
@@ -326,6 +329,7 @@ impl Options {
             losses: false,
             ties: false,
             absences: false,
+            turns: false,
             site_only: false,
             timer_slack_ms: 1,
             members_return: false,

@@ -86,8 +86,37 @@ pub fn play(devices: u32, seed: u64) {
     fleet.check_status();
 }
 
+/// Boots this many devices with one token, and returns their machines.
+pub fn boot_devices(world: &mut World, devices: u32) -> Vec<usize> {
+    let labels = None;
+    let op = WriteOp::TokenCreate {
+        role: Role::Device,
+        ttl_ms: DAY_MS,
+        uses: devices,
+        labels,
+        opens_device_port: false,
+    };
+    let id = RequestId { client: 1 << 40, sequence: 1 };
+    let answer = world.ask(None, Request::Write { id, op, sender: None }, 5_000);
+    let Some(Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. }) = answer
+    else {
+        panic!("violation: no token for devices: {answer:?}");
+    };
+    let secret = token.splitn(3, '-').nth(2).expect("a token has three parts");
+    world.workload.tokens.insert(secret.into(), devices);
+
+    let mut hosts = Vec::new();
+    for number in 0..devices {
+        let address = format!("{SHOP_NETWORK}{}.{}:5080", number / 250, number % 250 + 1);
+        let host = world.add_machine(address, None, secret.into(), Vec::new());
+        hosts.push(host);
+        world.boot_later(host);
+    }
+    hosts
+}
+
 impl Fleet {
-    /// Starts the server, and boots this many devices with one token.
+    /// Starts the server, and boots this many devices.
     fn enrol(devices: u32, seed: u64) -> Fleet {
         let options = Options { services: true, containers: true, ..Options::calm() };
         let mut world = World::with(options, Rng::new(seed), Lines::Off, None);
@@ -96,30 +125,8 @@ impl Fleet {
         world.workload.quiet = true;
         write(&mut world, Command::Scale(1));
 
-        let labels = None;
-        let op = WriteOp::TokenCreate {
-            role: Role::Device,
-            ttl_ms: DAY_MS,
-            uses: devices,
-            labels,
-            opens_device_port: false,
-        };
-        let id = RequestId { client: 1 << 40, sequence: 1 };
-        let answer = world.ask(None, Request::Write { id, op, sender: None }, 5_000);
-        let Some(Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. }) = answer
-        else {
-            panic!("violation: no token for devices: {answer:?}");
-        };
-        let secret = token.splitn(3, '-').nth(2).expect("a token has three parts");
-        world.workload.tokens.insert(secret.into(), devices);
-
-        let mut hosts = BTreeMap::new();
-        for number in 0..devices {
-            let address = format!("{SHOP_NETWORK}{}.{}:5080", number / 250, number % 250 + 1);
-            let host = world.add_machine(address, None, secret.into(), Vec::new());
-            hosts.insert(world.machines[host].identity.node, host);
-            world.boot_later(host);
-        }
+        let hosts = boot_devices(&mut world, devices).into_iter();
+        let hosts = hosts.map(|host| (world.machines[host].identity.node, host)).collect();
         let (online, cut_off, placed_at) = Default::default();
         Fleet { world, hosts, online, cut_off, placed_at }
     }

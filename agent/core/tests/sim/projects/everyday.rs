@@ -644,7 +644,7 @@ impl World {
                 attachment: None,
             });
         }
-        self.options.everyday.then_some(TaskEvent::Building)
+        (self.options.everyday || self.options.turns).then_some(TaskEvent::Building)
     }
 }
 

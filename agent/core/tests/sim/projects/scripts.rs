@@ -239,6 +239,9 @@ impl World {
                     if self.options.absences {
                         declared = crate::services::absences::declaration(&text);
                     }
+                    if self.options.turns {
+                        declared = crate::devices::project::declaration(&text);
+                    }
                     call.modules.scope().retain_selected(&mut declared.services);
                     if self.options.secrets && project.is_first() {
                         crate::projects::secrets::declare(&mut declared);
@@ -269,7 +272,7 @@ impl World {
                     }
                     ScriptReport {
                         declared: Some(declared),
-                        registrations: if self.options.losses {
+                        registrations: if self.options.losses || self.options.turns {
                             Vec::new()
                         } else {
                             registrations()

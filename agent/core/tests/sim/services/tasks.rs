@@ -141,6 +141,7 @@ impl World {
                 None if runtime.sleepers.asleep.contains(number) => {
                     TaskEvent::Failed { exit: ProcessExit::Unknown, reason: ASLEEP.into() }
                 }
+                None if let Some(event) = self.found_held(*number) => event,
                 None if self.stack.finished.contains(number) => {
                     TaskEvent::Ended(ProcessExit::Code(0))
                 }
@@ -215,6 +216,7 @@ impl World {
                 );
                 self.check_image(host, &order);
                 self.check_wake(host, number);
+                self.check_is_not_stopped(host, &order);
                 let has_lease = self.lease_end(host, &order).is_none_or(|end| end > self.now);
                 assert!(has_lease, "violation: n{host} starts task {} without a lease", number.0);
                 assert!(
@@ -342,7 +344,7 @@ impl World {
                 self.fetch(host, life, number, image, None);
             }
             TaskCall::FetchNext { next, .. } => {
-                self.fetch_files(host, next.task, next.files);
+                self.fetch_files(host, next.task, [next.files, next.added].concat());
                 self.fetch(host, life, next.task, next.image, Some(next.version))
             }
             TaskCall::Lease { since_ms } => self.lease_renewed(host, since_ms),
@@ -422,6 +424,7 @@ impl World {
                     );
                 }
                 self.stack_starts(host, &order, pid);
+                self.shop_starts(host, &order, pid);
                 let broken = order.spec.command[0] == BROKEN;
                 if broken || self.rng.chance(self.options.task_trouble) {
                     let exit = if self.rng.chance(500) {
@@ -484,6 +487,7 @@ impl World {
                 self.end_import(host, number);
                 match self.machines[host].runtime.failures.remove(&number) {
                     Some(why) => {
+                        self.shop_task_ends(number, &why);
                         self.machines[host]
                             .runtime
                             .sleepers
@@ -560,7 +564,8 @@ impl World {
         runtime.unwanted.extend(moved);
     }
 
-    pub fn assigned(&mut self, host: usize, orders: NodeOrders) {
+    pub fn assigned(&mut self, host: usize, mut orders: NodeOrders) {
+        self.shop_stores(host, &mut orders);
         let runtime = &mut self.machines[host].runtime;
         runtime.assignment = Some(orders.clone());
         runtime.first_assignment.get_or_insert(orders);

@@ -5,6 +5,7 @@
 use crate::{
     cluster::guests::Lie,
     counts::Count,
+    devices::outages::SERVER,
     mutants::Mutant,
     world::{
         Event, World,
@@ -52,6 +53,9 @@ impl World {
                 self.crash(host);
                 return;
             }
+            if self.is_struck_before(host, &effect) {
+                return;
+            }
             self.carry_out(host, life, effect);
         }
         if self.machines[host].running().is_none() {
@@ -63,7 +67,8 @@ impl World {
         let world = self.now;
         let Some(running) = self.machines[host].running() else { return };
         let due = running.clock.world_at(running.replica.poll_deadline()).max(world + 1);
-        let due = due.next_multiple_of(self.options.timer_slack_ms);
+        let is_punctual = self.options.turns && host != SERVER;
+        let due = if is_punctual { due } else { due.next_multiple_of(self.options.timer_slack_ms) };
         if running.wake_at <= world || due < running.wake_at {
             running.wake_at = due;
             self.at(due, Event::Wake { host, life });

@@ -13,6 +13,7 @@ use crate::{
         fleet,
         guests::{CLAIMED_MEMORY, Lie},
     },
+    devices::project,
     mutants::Mutant,
     network::authority::{Authority, ORDER_WAITS_MS, apply_and_forget_certificates},
     projects::everyday,
@@ -409,6 +410,11 @@ impl Machine {
             Some(Mutant::RefusedHalfway) => everyday::apply_one_by_one,
             Some(Mutant::AbsenceFailsVersion) => absences::apply_and_time_out,
             Some(Mutant::LateNodeForgetsItsVersion) => absences::apply_and_forget_old_versions,
+            Some(Mutant::TurnWithoutWayBack) => project::apply_without_way_back,
+            Some(Mutant::TurnOfOneService) => project::apply_for_one_service,
+            Some(Mutant::TurnStartsFirst) => project::apply_and_start_first,
+            Some(Mutant::RetryOnAllDevices) => project::apply_and_retry_everywhere,
+            Some(Mutant::LostDeviceIsServer) => project::apply_and_count_as_server,
             _ => State::apply,
         };
         BuildFeatures { feature_level: self.feature_level, apply }
