@@ -119,9 +119,9 @@ impl State {
         Some(Difference { service, version, former: Some(task) })
     }
 
-    /// Whether `device` has never had a task of `service`, which runs on every device.
+    /// Whether `device` has never kept a task of `service`, which runs on every device.
     fn is_new_on(&self, service: &ServiceRecord, device: &NodeRecord) -> bool {
-        self.tasks_on(service, device.id).next().is_none()
+        self.tasks_on(service, device.id).all(|task| !task.should_run)
             && service.on_devices.as_ref().is_none_or(|versions| !versions.contains_key(&device.id))
             && self.is_fleet(service)
             && self.is_updated_in_turns(service, device)
