@@ -90,6 +90,9 @@ pub(crate) struct Tally {
     pub trying: usize,
     /// A single failure does not halt a version that works elsewhere.
     forgives_one: bool,
+    /// The version has been rolled back, and the service keeps its image only because that has run on
+    /// a volume. The devices that lack the image must not get it.
+    pub is_kept_for_data: bool,
 }
 
 /// Whether `faulty` of these `devices` are too many for faults of their own: all of them, or more
@@ -99,10 +102,12 @@ fn are_too_many(faulty: usize, devices: usize) -> bool {
 }
 
 impl Tally {
-    /// Whether too many of the devices that have finished their turn have failed.
+    /// Whether too many of the devices that have finished their turn have failed, or the version has.
     pub(crate) fn is_halted(&self) -> bool {
         let tried = self.failed + self.updated;
-        if self.forgives_one {
+        if self.is_kept_for_data {
+            true
+        } else if self.forgives_one {
             are_too_many(self.failed, tried)
         } else {
             self.failed * SHARE > tried
@@ -179,6 +184,12 @@ impl<'a> Assessor<'a> {
             tally.trying += usize::from(device.stage == Stage::Trying && device.is_present);
             fleet.devices.push(device);
         }
+
+        let script = state.script_of(&ProjectName::from_full_name(&service.name));
+        fleet.newest.is_kept_for_data = forgives_one
+            && service.changed_data.is_some()
+            && script.is_some_and(|script| script.failed.is_some())
+            && fleet.devices.iter().any(|it| it.stage != Stage::Updated && it.task.is_none());
 
         for device in &mut fleet.devices {
             let tally = if device.version == service.version { fleet.newest } else { fleet.former };

@@ -388,6 +388,11 @@ fn is_downloading(task: &TaskRecord) -> bool {
 
 /// Tells the user which devices have halted the update, and how to go on without them.
 fn halt_reason(service: &ServiceRecord, fleet: &Fleet) -> String {
+    if fleet.newest.is_kept_for_data {
+        return "its version has been rolled back, so only the devices whose data its image has used \
+                keep that image"
+            .into();
+    }
     let is_failed = |it: &&Device| it.stage == Stage::Failed && it.version == service.version;
     let failed = || fleet.devices.iter().filter(is_failed).map(|device| device.node);
     let names = Vec::from_iter(failed().take(NAMED_MAX).map(|node| node.name.as_str())).join(", ");
