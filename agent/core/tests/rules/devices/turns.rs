@@ -271,6 +271,8 @@ fn a_stalled_download_ends_the_wait_for_its_turn_but_not_for_a_later_version() {
     settle(&mut cluster);
     assert!(matches!(cluster.condition("web"), Condition::Progressing(_)));
     assert_eq!((programs(&cluster), programs_of(&cluster, "db")), ("a".into(), "a".into()));
+    let abandoned = with_image("b").image_fingerprint().expect("it has an image");
+    assert!(!cluster.state.held_images_of(NodeId(2)).contains(&abandoned));
 }
 
 /// Deploys `web` with this value of its variable URL.

@@ -252,7 +252,8 @@ impl State {
             held.extend(with_data.filter_map(|spec| spec.image_fingerprint()));
             return held;
         }
-        for service in self.tasks.on(node).filter_map(|task| self.services.get(&task.service)) {
+        for task in self.tasks.on(node) {
+            let Some(service) = self.services.get(&task.service) else { continue };
             let late = service.late_nodes().find(|(late, _)| *late == node);
             let ways_back = [
                 late.and_then(|(_, late)| late.old_version),
@@ -260,7 +261,9 @@ impl State {
                 service.last_completed,
                 service.rollback_target(),
             ];
-            let specs = ways_back.into_iter().flatten().filter_map(|it| service.specs.get(&it));
+            // A version that the device has not reached is no way back, and may be what fills its disk.
+            let reached = ways_back.into_iter().flatten().filter(|it| *it <= task.version);
+            let specs = reached.filter_map(|it| service.specs.get(&it));
             let images = specs.flat_map(|spec| &spec.container).flat_map(|it| it.digests());
             held.extend(images.map(|digest| fingerprint_of(&digest)));
         }
