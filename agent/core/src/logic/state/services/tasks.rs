@@ -145,8 +145,9 @@ impl State {
 
         // `deploy` is set only for a service that deploys a project from a git repository.
         let deploy = service.and_then(|service| service.deploy.as_deref());
+        let is_reached = |version: &u64| *version <= task.version || !self.is_device(task.node);
         let rollback_spec =
-            service.and_then(|service| service.specs.get(&service.rollback_target()?));
+            service.and_then(|it| it.specs.get(&it.rollback_target().filter(is_reached)?));
 
         TaskOrder {
             number: task.number,
