@@ -78,7 +78,7 @@ pub(super) enum VolumeContent {
     #[n(3)]
     UploadedFiles {
         #[n(0)]
-        part: LocationInVolume,
+        part: Box<LocationInVolume>,
         /// As written in cluster.js.
         #[n(1)]
         written: String,
@@ -275,7 +275,10 @@ fn plan_upload(
     let written = files.declared_path().to_owned();
     let newer = order.newer_uploads.iter().filter(|newer| newer.mount == mount.path);
     let newer_uploads = newer.cloned().collect();
-    Ok((source, VolumeContent::UploadedFiles { part, written, layer, service, newer_uploads }))
+    Ok((
+        source,
+        VolumeContent::UploadedFiles { part: part.into(), written, layer, service, newer_uploads },
+    ))
 }
 
 /// Plans one declared mount of a task: where its files come from, and what its volume is filled

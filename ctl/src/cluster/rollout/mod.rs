@@ -172,7 +172,9 @@ impl Wait<'_> {
         let is_rolled_back = self.version.is_some_and(|it| failed_version(status, it).is_some());
         let is_ready = |name: &String| {
             scope::find(status, name).is_some_and(|service| {
-                matches!(service.condition(), Condition::Ready) && service.roll() != Roll::Going
+                matches!(service.condition(), Condition::Ready)
+                    && service.roll() != Roll::Going
+                    && !(self.retries && is_worth_a_retry(service))
             })
         };
         !is_rolled_back && self.changed.is_empty() && self.unchanged.iter().all(is_ready)

@@ -323,3 +323,29 @@ fn a_device_that_is_left_out_keeps_its_values_until_a_user_sets_one() {
     assert!(set[0] == set[1] && !restarted.contains(&set[0]), "{set:?}");
     assert_eq!(programs(&cluster), "ab");
 }
+
+#[test]
+fn a_stopped_service_tries_a_new_version_on_one_device_but_starts_its_own_on_all() {
+    let change = |cluster: &mut Cluster, change: fn(Vec<String>) -> ProjectChange| {
+        cluster.apply(Command::within(ProjectName::FIRST, change(vec!["web".into()])));
+    };
+    for (program, at_once) in [("a", "aaa"), ("b", "b")] {
+        let mut cluster = fleet(3);
+        change(&mut cluster, ProjectChange::ServicesStop);
+        settle(&mut cluster);
+        let mut next = page(program);
+        next.update.rollback = false;
+        cluster.set("web", next);
+        settle(&mut cluster);
+        change(&mut cluster, ProjectChange::ServicesStart);
+        (0..3).for_each(|_| _ = cluster.plan());
+        let placed = cluster.state.tasks_of("web").filter(|task| task.should_run);
+        let placed: String = placed
+            .map(|it| cluster.service("web").specs[&it.version].command[0].as_str())
+            .collect();
+        assert_eq!(placed, at_once);
+
+        play(&mut cluster, |_| Behaviour::Crashes);
+        assert_eq!(programs(&cluster), "aaa");
+    }
+}

@@ -155,6 +155,7 @@ impl<'a> ServicePlan<'a> {
             let first = (now.mono / 1000) as usize * ATTEMPTS_PER_PLAN % attempts.len();
             attempts.rotate_left(first);
         }
+        let mut is_first_trying = fleet.newest.trying > 0;
         for (device, old_task) in attempts.into_iter().take(ATTEMPTS_PER_PLAN) {
             let earlier_reasons = std::mem::take(&mut self.wait_reasons);
             if let Some(old_task) = old_task {
@@ -162,7 +163,11 @@ impl<'a> ServicePlan<'a> {
                 self.tasks_to_replace.push(old_task);
                 self.replace_on_same_node(old_task, capacity);
             } else if let Some(version) = self.version_for_vacancy(fleet, device, is_waiting) {
-                self.place_first_task(device, version, capacity);
+                let is_untried =
+                    fleet.newest.proven == 0 && self.is_update_after_stop(device, version);
+                if !(is_untried && std::mem::replace(&mut is_first_trying, true)) {
+                    self.place_first_task(device, version, capacity);
+                }
             } else {
                 let spec = &service.specs[&device.version];
                 self.wait_reasons.extend(state.missing_secret(&service.name, spec));
@@ -172,6 +177,16 @@ impl<'a> ServicePlan<'a> {
         }
         self.wait_reasons.extend(obstacles.values().take(NAMED_MAX).cloned());
         self.wait_reasons.dedup();
+    }
+
+    /// Whether `device`, which has no task, would get `version` in place of another that it has had.
+    /// There is no former task to return to, but one device still goes first.
+    fn is_update_after_stop(&self, device: &Device, version: u64) -> bool {
+        let service = self.service;
+        let own = self.input.state.device_version(service, device.node.id);
+        service.rollout == Rollout::InProgress
+            && version == service.version
+            && own.is_some_and(|own| service.specs.get(&own) != service.specs.get(&version))
     }
 
     fn takes_turns(&self, device: &Device) -> bool {
@@ -231,7 +246,10 @@ impl<'a> ServicePlan<'a> {
         let has_failed = matches!(service.rollout, Rollout::Stopped(_))
             || (fleet.newest.is_halted() && device.stage != Stage::Trying);
         let old_version = service.late_node(node).and_then(|late| late.old_version);
-        let fallback = old_version.or_else(|| state.former_version_for(service, node));
+        let own = state
+            .device_version(service, node)
+            .filter(|it| *it < service.version && service.specs.contains_key(it));
+        let fallback = old_version.or(own).or_else(|| state.former_version_for(service, node));
         let fallback = fallback.filter(|version| {
             (has_failed || is_waiting)
                 && state.is_safe_to_return_to(service, *version)

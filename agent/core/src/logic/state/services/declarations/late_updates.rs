@@ -192,8 +192,12 @@ impl State {
     /// back the other nodes. For devices, the leader decides that from the share that has failed.
     fn fail_update_on(&mut self, name: &str, node: NodeId, reason: &str) {
         let reason = bounded(reason, EVENT_TEXT_BYTES_MAX);
-        let late = late_update(self.late_service(name));
-        late.nodes.entry(node).or_default().failure = Some(reason.clone());
+        let service = &self.services[name];
+        let own = self
+            .device_version(service, node)
+            .filter(|it| *it < service.version && service.specs.contains_key(it));
+        let late = late_update(self.late_service(name)).nodes.entry(node).or_default();
+        (late.failure, late.old_version) = (Some(reason.clone()), late.old_version.or(own));
 
         let service = &self.services[name];
         let version = self.version_for(service, node).unwrap_or(service.version);
