@@ -3,7 +3,7 @@
 //! An outage strikes after a chosen number of the device's *steps*: its reports, its writes of orders
 //! and its calls to the runtime. So it can fall between any two steps of an update.
 
-use super::project::{READER, TOKEN, image_of};
+use super::project::{DB, READER, TOKEN, image_of};
 use crate::{
     mutants::Mutant,
     services::tasks::{BROKEN, TaskStep},
@@ -47,10 +47,17 @@ pub struct Shops {
     pub kept_images: BTreeSet<(usize, String)>,
     /// The services that the user has stopped or removed, each with the log index of that command.
     pub stopped: BTreeMap<&'static str, u64>,
-    /// The log index of the newest orders that each device has written.
-    pub heard: BTreeMap<usize, u64>,
+    /// The services of `stopped` whose stop has been in orders that a device has written.
+    pub heard_stops: BTreeSet<(usize, &'static str)>,
     /// The tasks whose last process the daemon has stopped for the time being.
     held: BTreeSet<TaskNumber>,
+}
+
+impl Shops {
+    pub fn forget_stops(&mut self) {
+        self.stopped.clear();
+        self.heard_stops.clear();
+    }
 }
 
 impl World {
@@ -126,9 +133,8 @@ impl World {
 
     /// Checks that a device starts no service of whose stop it has heard.
     pub fn check_is_not_stopped(&self, host: usize, order: &TaskOrder) {
-        let Some(index) = self.shops.stopped.get(order.service.as_str()) else { return };
         assert!(
-            self.shops.heard.get(&host) < Some(index),
+            !self.shops.heard_stops.contains(&(host, order.service.as_str())),
             "violation: n{host} starts {}, although it has heard of its stop",
             order.service
         );
@@ -166,7 +172,16 @@ impl World {
         if !self.options.turns {
             return;
         }
-        self.shops.heard.insert(host, orders.index);
+        for (name, index) in &self.shops.stopped {
+            // The leader orders the stop of `DB` only when the tasks that need it have ended.
+            let mut wanted = orders.tasks.iter().filter(|it| it.should_run && it.service == *name);
+            let is_postponed = *name == DB
+                && wanted.clone().next().is_some()
+                && wanted.all(|order| order.hold.is_none());
+            if orders.index >= *index && !is_postponed {
+                self.shops.heard_stops.insert((host, name));
+            }
+        }
         for order in &mut orders.tasks {
             let progress = orders.turns.get(&order.number);
             if progress.is_some_and(|it| it.report.stage == TurnStage::Stayed) {

@@ -43,7 +43,10 @@ impl User<'_> {
         let before = self.server_view();
         self.check(!before.problems.is_empty(), "the crashing service is no problem");
 
+        // A token is shown only once, so its request must not arrive twice.
+        let duplicate = std::mem::take(&mut self.world.options.duplicate);
         self.devices = fleet::boot_devices(self.world, devices + 1);
+        self.world.options.duplicate = duplicate;
         for host in self.devices.clone() {
             self.await_state(host, Some(NodeState::Ready), &before);
         }

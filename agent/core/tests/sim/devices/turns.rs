@@ -26,7 +26,10 @@ use disco_model::{
     command::{Command, ProjectChange},
     projects::{project::ProjectName, secret::SecretValue, version::VersionDraft},
     query::{Answer, Request, WriteOp},
-    services::task::{TaskOrder, turn::TurnStage},
+    services::{
+        service_record::Rollout,
+        task::{TaskOrder, turn::TurnStage},
+    },
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -204,8 +207,33 @@ impl User<'_> {
         }
         self.file = self.edited(changed);
         self.deploy(self.file.clone());
+        self.retry();
         self.is_file_in_force = true;
         is_plain.then(|| changed.to_vec())
+    }
+
+    /// Gives the services that have failed another attempt, as `disco up` does.
+    fn retry(&mut self) {
+        let (state, mut commands) = (self.state(), Vec::new());
+        for service in state.services.values() {
+            let name = &service.name;
+            match service.rollout {
+                Rollout::Stopped(_) => commands.push(Command::ServiceRestart(name.clone())),
+                Rollout::InProgress => {}
+                Rollout::Done => commands.extend(
+                    state
+                        .tasks_of(name)
+                        .filter(|task| task.should_run && task.down_since_ms.is_some())
+                        .map(|task| Command::ServiceRestartOn {
+                            name: name.clone(),
+                            node: task.node,
+                        }),
+                ),
+            }
+        }
+        for command in commands {
+            self.send(WriteOp::Command(command));
+        }
     }
 
     /// Deploys new images for the `changed` services, of which `broken` exits at once.
@@ -228,7 +256,7 @@ impl User<'_> {
     }
 
     fn deploy(&mut self, images: Images) {
-        self.world.shops.stopped.clear();
+        self.world.shops.forget_stops();
         self.versions.push(images.clone());
         self.apply(&images);
     }
@@ -264,7 +292,7 @@ impl User<'_> {
             return;
         }
         self.typed.push("rollback".into());
-        self.world.shops.stopped.clear();
+        self.world.shops.forget_stops();
         if self.send(WriteOp::Command(Command::ModulesRollback)).is_some() {
             self.await_declaration();
             let image =
@@ -402,7 +430,10 @@ impl User<'_> {
             }
             let updating =
                 state.services.values().find(|it| it.is_updating() && !it.is_suspended());
-            let updating = updating.filter(|_| nodes.next().is_some())?;
+            // An update that has stopped holds back those of the other services.
+            let is_held =
+                state.services.values().any(|it| matches!(it.rollout, Rollout::Stopped(_)));
+            let updating = updating.filter(|_| nodes.next().is_some() && !is_held)?;
             Some(format!("the update of {} does not end", updating.name))
         })
     }
@@ -419,9 +450,8 @@ impl User<'_> {
         let mut tokens = BTreeSet::new();
         for name in SERVICES {
             let processes = Vec::from_iter(self.processes(host, name));
-            let stop = shops.stopped.get(name);
-            let is_stopped = stop
-                .is_some_and(|index| self.is_online(host) || shops.heard.get(&host) >= Some(index));
+            let is_stopped = shops.stopped.contains_key(name)
+                && (self.is_online(host) || shops.heard_stops.contains(&(host, name)));
             let order = match processes[..] {
                 [] => continue,
                 _ if is_stopped => return Some(format!("runs {name} after its stop")),
