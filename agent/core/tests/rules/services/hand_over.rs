@@ -423,3 +423,20 @@ fn a_folder_holds_data_even_if_the_tasks_that_ran_with_it_are_gone() {
         assert_eq!(plan.contains("LEAVES this data behind"), has_run, "{plan}");
     }
 }
+
+#[test]
+fn a_renamed_service_leaves_a_shared_volume_behind_but_not_one_that_another_takes_over() {
+    for (of_job, is_left) in [("a", true), ("b", false)] {
+        let mut cluster = Cluster::new(1);
+        cluster.run("db", storing_in("a"));
+        cluster.run("job", with("a", &[of_job]));
+        let job = with("a", &[of_job, "a"][usize::from(is_left)..]);
+        let services = [("dbx".into(), storing_in("d")), ("job".into(), job)].into();
+        let declaration = Declaration { services, ..Declaration::default() };
+        let state = &cluster.state;
+        let changes =
+            plan::changes(state, &ProjectName::FIRST, &declaration, &Default::default(), false);
+        let plan: String = changes.into_iter().map(|change| change.detail()).collect();
+        assert_eq!(plan.contains("LEAVES this data behind"), is_left, "{plan}");
+    }
+}

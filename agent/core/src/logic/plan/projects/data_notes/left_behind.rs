@@ -319,7 +319,7 @@ impl<'a> DataNotes<'a> {
     }
 
     /// Returns the volumes and bind mounts that may hold earlier data of the new service `name`,
-    /// and that no declared service uses. Each comes with its path in the container, if that is
+    /// and that no declared service takes over. Each comes with its path in the container, if that is
     /// known.
     fn sources_of_predecessors(&self, name: &str) -> Vec<(&'a str, Option<&'a str>)> {
         let declared = &self.declaration.services;
@@ -346,14 +346,17 @@ impl<'a> DataNotes<'a> {
             }
         }
 
-        let staying = || declared.iter().filter(|(name, _)| self.stays(name));
-        let used_sources = || {
-            staying().flat_map(|(_, spec)| {
-                let written = spec.bind_mounts().filter(|(_, is_writable)| *is_writable);
-                spec.stateful_mounts().chain(written.map(|(path, _)| path))
-            })
+        // A service that has shared a predecessor's source all along does not take its data over.
+        let takes_over = |(source, path): &(&str, Option<&str>), user: &str, spec: &ServiceSpec| {
+            let written = spec.bind_mounts().filter(|(_, is_writable)| *is_writable);
+            let mut used = spec.stateful_mounts().chain(written.map(|(path, _)| path));
+            let mut earlier = self.earlier_mounts(user).unwrap_or_default().iter();
+            let has_shared =
+                path.is_some() && earlier.any(|old| self.current_source(old) == *source);
+            used.any(|used| per_node::covers(used, source)) && !has_shared
         };
-        sources.retain(|(source, _)| used_sources().all(|used| !per_node::covers(used, source)));
+        let staying = || declared.iter().filter(|(name, _)| self.stays(name));
+        sources.retain(|source| !staying().any(|(user, spec)| takes_over(source, user, spec)));
         sources
     }
 
