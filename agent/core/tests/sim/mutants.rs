@@ -264,7 +264,7 @@ mutants! {
     StopNotStored "stop-not-stored" turns,
     // If a service is down on one device, `up` restarts it on all.
     RetryOnAllDevices "retry-on-all-devices" turns,
-    // A device that is lost counts as a server.
+    // A device that is lost counts as a server, for which the cluster needs another machine.
     LostDeviceIsServer "lost-device-is-server" turns,
     // The leader takes what the script declares now, and not what the version has stored.
     ScriptDecidesAgain "script-decides-again" team,

@@ -3,7 +3,7 @@
 use crate::{cluster::fleet::SHOP_ZONE, services::tasks::BROKEN};
 use disco_core::logic::state::{CommandOutcome, State};
 use disco_model::{
-    cluster::node::{NodeState, Role},
+    cluster::node::NodeState,
     command::{Command, Proposal},
     network::public::{PublicName, PublicSpec},
     projects::script::Declaration,
@@ -141,10 +141,10 @@ pub fn apply_and_retry_everywhere(
     term: u64,
     proposal: Proposal,
 ) -> Applied {
-    let is_declaration = matches!(proposal.command, Command::Declare { .. });
+    let is_retry = matches!(proposal.command, Command::ServiceRestartOn { .. });
     let applied = state.apply(index, term, proposal);
     let is_down = state.tasks_of(READER).any(|task| task.down_since_ms.is_some());
-    if is_declaration && is_down {
+    if is_retry && is_down {
         for task in state.tasks.values_mut().filter(|it| it.service == READER && it.should_run) {
             task.restart_cause = Some(RestartCause::Request);
         }
@@ -160,9 +160,9 @@ pub fn apply_and_count_as_server(
     proposal: Proposal,
 ) -> Applied {
     if let Command::NodeState { node, state: NodeState::Lost, .. } = &proposal.command
-        && let Some(node) = state.nodes.get_mut(node)
+        && state.is_device(*node)
     {
-        node.admitted_role = Role::Worker;
+        state.desired_nodes += 1;
     }
     state.apply(index, term, proposal)
 }
