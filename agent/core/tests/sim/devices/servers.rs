@@ -31,6 +31,8 @@ impl User<'_> {
     /// Gives the server a site, a global service and one that crashes. Then the devices enrol, and a
     /// further one leaves, and returns or is removed.
     pub(super) fn enrol_beside_server(&mut self, devices: u32) {
+        // A token is shown only once, so its request must not arrive twice.
+        let duplicate = std::mem::take(&mut self.world.options.duplicate);
         let crashing = format!("{BROKEN}{NO_ROLLBACK}");
         self.apply(
             &[("site", "site".into()), ("agent", "agent".into()), ("mail", crashing)].into(),
@@ -43,8 +45,6 @@ impl User<'_> {
         let before = self.server_view();
         self.check(!before.problems.is_empty(), "the crashing service is no problem");
 
-        // A token is shown only once, so its request must not arrive twice.
-        let duplicate = std::mem::take(&mut self.world.options.duplicate);
         self.devices = fleet::boot_devices(self.world, devices + 1);
         self.world.options.duplicate = duplicate;
         for host in self.devices.clone() {

@@ -182,6 +182,8 @@ impl User<'_> {
             10 => _ = self.set_token(true),
             11 => {
                 self.typed.push(format!("restart {one}"));
+                // This also starts a stopped service, and those that it needs.
+                self.world.shops.forget_stops();
                 self.send(WriteOp::Command(Command::ServiceRestart(one.into())));
                 return self.is_file_in_force.then(|| vec![one]);
             }
