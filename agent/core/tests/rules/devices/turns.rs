@@ -338,7 +338,7 @@ fn a_stopped_service_tries_a_new_version_on_one_device_but_starts_its_own_on_all
         cluster.set("web", next);
         settle(&mut cluster);
         change(&mut cluster, ProjectChange::ServicesStart);
-        (0..3).for_each(|_| _ = cluster.plan());
+        play(&mut cluster, |_| Behaviour::Hangs);
         let placed = cluster.state.tasks_of("web").filter(|task| task.should_run);
         let placed: String = placed
             .map(|it| cluster.service("web").specs[&it.version].command[0].as_str())
@@ -346,6 +346,8 @@ fn a_stopped_service_tries_a_new_version_on_one_device_but_starts_its_own_on_all
         assert_eq!(placed, at_once);
 
         play(&mut cluster, |_| Behaviour::Crashes);
-        assert_eq!(programs(&cluster), "aaa");
+        assert_eq!(count(&cluster, "b"), 0);
+        cluster.run("web", page("c"));
+        assert_eq!(programs(&cluster), "ccc");
     }
 }

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 pub(crate) struct Difference<'a> {
     pub service: &'a ServiceRecord,
     pub version: u64,
-    /// The task that it replaces. `None`: the service is new on the device.
+    /// The task that it replaces. `None`: the service is new on the device, or was stopped.
     pub former: Option<&'a TaskRecord>,
 }
 
@@ -76,9 +76,15 @@ impl State {
             let project = ProjectName::from_full_name(&difference.service.name);
             by_project.entry(project).or_default().push(difference);
         }
+        for service in self.services.values().filter(|it| self.resumes_in_turn(it, device)) {
+            by_project.entry(ProjectName::from_full_name(&service.name)).or_default();
+        }
         by_project.retain(|project, _| !self.has_open_turn(device.id, project));
         for (project, differences) in &mut by_project {
-            let added = self.services_of(project).filter(|it| self.is_new_on(it, device));
+            let is_added = |it: &&ServiceRecord| {
+                self.is_new_on(it, device) || self.resumes_in_turn(it, device)
+            };
+            let added = self.services_of(project).filter(is_added);
             differences.extend(added.filter_map(|service| {
                 Some(Difference {
                     service,
@@ -127,13 +133,26 @@ impl State {
             && self.is_updated_in_turns(service, device)
     }
 
+    /// Whether `service` has changed while it was stopped, and `device` has no task of it since.
+    fn resumes_in_turn(&self, service: &ServiceRecord, device: &NodeRecord) -> bool {
+        self.device_version(service, device.id)
+            .is_some_and(|own| Some(own) < self.version_for(service, device.id))
+            && self.tasks_on(service, device.id).all(|task| !task.should_run)
+            && service.resumed_version > self.device_version(service, device.id)
+            && self.is_fleet(service)
+            && self.can_take_turn(device)
+            && self.is_updated_in_turns(service, device)
+    }
+
     /// Whether the first task of `service` on `device` must come with a turn, because the device has
     /// yet to get the rest of the project's version.
     pub(crate) fn is_added_in_turn(&self, service: &ServiceRecord, device: &NodeRecord) -> bool {
         let project = ProjectName::from_full_name(&service.name);
-        self.is_new_on(service, device)
-            && (self.has_open_turn(device.id, &project)
-                || self.differences(device).contains_key(&project))
+        let has_turn = || {
+            self.has_open_turn(device.id, &project)
+                || self.differences(device).contains_key(&project)
+        };
+        self.resumes_in_turn(service, device) || (self.is_new_on(service, device) && has_turn())
     }
 
     /// Returns what the device `node` must fetch before it gets the turn for these `differences`. The

@@ -12,7 +12,7 @@ use disco_model::{
     cluster::node::NodeRecord,
     projects::project::ProjectName,
     services::{
-        service_record::{LateNode, Rollout},
+        service_record::LateNode,
         task::{
             HandOver, TaskNumber, TaskRecord,
             turn::{NewTask, PartOutcome, RestartCause, Setback, TurnChange, TurnOrder, TurnStage},
@@ -62,18 +62,11 @@ impl State {
         (Some(stalled.version) >= meant).then_some(&stalled.why)
     }
 
-    /// See `TaskOrder::keeps_inputs`. A device whose update to another spec has failed may keep its
-    /// task for long, so a user's new secrets must reach that task.
+    /// See `TaskOrder::keeps_inputs`.
     pub(in crate::logic::state) fn keeps_inputs(&self, task: &TaskRecord) -> bool {
         let Some(service) = self.services.get(&task.service) else { return false };
-        let is_left_behind = || {
-            let has_failed =
-                service.has_failed_on(task.node) || matches!(service.rollout, Rollout::Stopped(_));
-            has_failed && self.spec_of(task) != Some(service.spec())
-        };
         self.needs_turns(task.node)
-            && (self.successor_in_turn(task).is_some()
-                || (self.is_outdated(service, task) && !is_left_behind()))
+            && (self.successor_in_turn(task).is_some() || self.is_outdated(service, task))
     }
 
     /// Carries out a `change` to a turn of the device `node`.
@@ -240,10 +233,10 @@ impl State {
         if let Some(setback) = setback.filter(|_| is_meant) {
             self.record_setback(&task, former.map(|(_, version)| version), setback);
         }
-        if has_returned {
-            self.set_device_version(&task.service, task.node, former.map(|(_, version)| version));
-        } else {
+        if !has_returned {
             self.note_device_version(number);
+        } else if part.replaces.is_some() || task.has_passed_turn.is_some() {
+            self.set_device_version(&task.service, task.node, former.map(|(_, version)| version));
         }
     }
 

@@ -199,10 +199,20 @@ impl State {
         let Some(service) = self.services.get_mut(name) else { return };
         service.resumed_version = Some(service.version);
         let service = &self.services[name];
+        // A device starts a version that it has not had yet in a turn.
+        let is_untried = |task: &TaskRecord| {
+            !task.has_run()
+                && task.turn.is_none()
+                && self.device_version(service, task.node).is_some_and(|own| own < task.version)
+        };
         let outdated = self
             .tasks_of(name)
             .filter(|task| task.should_run && !task.last_report.state.ended())
-            .filter(|task| self.is_outdated(service, task) || self.has_folder_elsewhere(task));
+            .filter(|task| {
+                self.is_outdated(service, task)
+                    || self.has_folder_elsewhere(task)
+                    || is_untried(task)
+            });
         for number in outdated.map(|task| task.number).collect::<Vec<_>>() {
             self.mark_task_unwanted(number);
         }

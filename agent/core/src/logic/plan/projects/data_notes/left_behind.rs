@@ -147,7 +147,7 @@ impl<'a> DataNotes<'a> {
             for mount in mounts(spec).filter(|mount| !mount.read_only) {
                 let source = source_name(mount);
                 if self.is_written_only_by_others(source, name)
-                    || (self.replaces_deployed_source(mount) && !sources.contains(&source))
+                    || (self.replaces_earlier_source(mount) && !sources.contains(&source))
                 {
                     sources.push(source);
                 }
@@ -156,15 +156,22 @@ impl<'a> DataNotes<'a> {
         sources
     }
 
-    /// Whether a deployed service that this apply removes has another source at the path of `mount`,
-    /// and none has that of `mount` there.
-    fn replaces_deployed_source(&self, mount: &'a Mount) -> bool {
-        let leaving = self.state.services_of(self.project).filter(|it| !self.stays(&it.name));
-        let at_path = leaving.flat_map(|it| mounts(it.spec())).filter(|old| old.path == mount.path);
+    /// Whether a predecessor has another source at the path of `mount`, and none has that of `mount`
+    /// there.
+    fn replaces_earlier_source(&self, mount: &'a Mount) -> bool {
+        let at_path = self.mounts_of_predecessors().filter(|old| old.path == mount.path);
         let sources = Vec::from_iter(at_path.map(|old| self.current_source(old)));
         !sources.is_empty()
             && !sources.contains(&self.current_source(mount))
             && !is_system(source_name(mount))
+    }
+
+    /// Returns the mounts of the project's services that are down or are being removed.
+    fn mounts_of_predecessors(&self) -> impl Iterator<Item = &'a Mount> {
+        let down = self.mounts_before_down().into_iter().flat_map(BTreeMap::keys);
+        let names = self.state.services.keys().chain(down);
+        let predecessors = names.filter(|name| self.project.owns(name) && !self.stays(name));
+        predecessors.flat_map(|name| self.earlier_mounts(name).unwrap_or_default())
     }
 
     /// Whether the service `name` is still declared after an apply of the whole project.
@@ -323,21 +330,12 @@ impl<'a> DataNotes<'a> {
     /// known.
     fn sources_of_predecessors(&self, name: &str) -> Vec<(&'a str, Option<&'a str>)> {
         let declared = &self.declaration.services;
-        let mut sources = Vec::new();
 
-        // The service may replace one that is down or is being removed, and has a mount at the same
-        // path.
-        let down = self.mounts_before_down().into_iter().flat_map(BTreeMap::keys);
-        for old_name in self.state.services.keys().chain(down) {
-            if !self.project.owns(old_name) || self.stays(old_name) {
-                continue;
-            }
-            for old in self.earlier_mounts(old_name).unwrap_or_default() {
-                if mounts(&declared[name]).any(|mount| mount.path == old.path) {
-                    sources.extend(self.data_source_and_path(old));
-                }
-            }
-        }
+        // The service may replace a predecessor that has a mount at the same path.
+        let is_replaced =
+            |old: &&Mount| mounts(&declared[name]).any(|mount| mount.path == old.path);
+        let replaced = self.mounts_of_predecessors().filter(is_replaced);
+        let mut sources = Vec::from_iter(replaced.filter_map(|old| self.data_source_and_path(old)));
 
         // Or it may be coming back after a removal, and is still recorded as a volume's writer.
         for (volume_name, volume) in self.state.volumes() {

@@ -155,7 +155,6 @@ impl<'a> ServicePlan<'a> {
             let first = (now.mono / 1000) as usize * ATTEMPTS_PER_PLAN % attempts.len();
             attempts.rotate_left(first);
         }
-        let mut is_first_trying = fleet.newest.trying > 0;
         for (device, old_task) in attempts.into_iter().take(ATTEMPTS_PER_PLAN) {
             let earlier_reasons = std::mem::take(&mut self.wait_reasons);
             if let Some(old_task) = old_task {
@@ -163,11 +162,7 @@ impl<'a> ServicePlan<'a> {
                 self.tasks_to_replace.push(old_task);
                 self.replace_on_same_node(old_task, capacity);
             } else if let Some(version) = self.version_for_vacancy(fleet, device, is_waiting) {
-                let is_untried =
-                    fleet.newest.proven == 0 && self.is_update_after_stop(device, version);
-                if !(is_untried && std::mem::replace(&mut is_first_trying, true)) {
-                    self.place_first_task(device, version, capacity);
-                }
+                self.place_first_task(device, version, capacity);
             } else {
                 let spec = &service.specs[&device.version];
                 self.wait_reasons.extend(state.missing_secret(&service.name, spec));
@@ -177,16 +172,6 @@ impl<'a> ServicePlan<'a> {
         }
         self.wait_reasons.extend(obstacles.values().take(NAMED_MAX).cloned());
         self.wait_reasons.dedup();
-    }
-
-    /// Whether `device`, which has no task, would get `version` in place of another that it has had.
-    /// There is no former task to return to, but one device still goes first.
-    fn is_update_after_stop(&self, device: &Device, version: u64) -> bool {
-        let service = self.service;
-        let own = self.input.state.device_version(service, device.node.id);
-        service.rollout == Rollout::InProgress
-            && version == service.version
-            && own.is_some_and(|own| service.specs.get(&own) != service.specs.get(&version))
     }
 
     fn takes_turns(&self, device: &Device) -> bool {

@@ -43,7 +43,12 @@ pub(super) fn next_turn<'a>(
     for (project, differences) in state.differences(device) {
         let (differences, _) = select(state, fleets, device, differences);
         let turn = Turn { device, differences, is_restart: false };
-        if !turn.differences.is_empty() {
+        let is_stopping = |it: &Difference| {
+            let mut tasks =
+                state.tasks.on(device.id).filter(|task| task.service == it.service.name);
+            it.former.is_none() && tasks.any(|task| state.is_alive(task))
+        };
+        if !turn.differences.is_empty() && !turn.differences.iter().any(is_stopping) {
             turns.insert(project, turn);
         }
     }
