@@ -96,8 +96,11 @@ pub fn boot_devices(world: &mut World, devices: u32) -> Vec<usize> {
         labels,
         opens_device_port: false,
     };
-    let id = RequestId { client: 1 << 40, sequence: 1 };
-    let answer = world.ask(None, Request::Write { id, op, sender: None }, 5_000);
+    // A token is shown only once, so a request without an answer is followed by a new one.
+    let answer = (1..=5).find_map(|sequence| {
+        let id = RequestId { client: 1 << 40, sequence };
+        world.ask(None, Request::Write { id, op: op.clone(), sender: None }, 5_000)
+    });
     let Some(Answer::Written { result: WriteResult::TokenCreated { token, .. }, .. }) = answer
     else {
         panic!("violation: no token for devices: {answer:?}");

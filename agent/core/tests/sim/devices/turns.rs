@@ -207,6 +207,12 @@ impl User<'_> {
         if self.token.contains(BROKEN) {
             self.set_token(false);
         }
+        // Nobody knows of a broken sensor on a device that has no reader yet.
+        if let Some(host) = self.world.shops.broken_sensor
+            && !self.world.shops.last_started.contains_key(&(host, READER.into()))
+        {
+            self.world.shops.disturbed.insert(host);
+        }
         self.file = self.edited(changed);
         self.deploy(self.file.clone());
         self.retry();

@@ -37,7 +37,7 @@ pub(super) fn decide(turn: &[PartView], now: u64) -> Vec<Step> {
         let undecided = turn.iter().filter(|view| !view.stage().has_failed());
         let end = |view: &PartView| {
             let failure = view.failure(now);
-            let stage = view.stage_after_failure(failure.is_some(), is_superseded, now)?;
+            let stage = view.stage_after_failure(failure.is_some(), now)?;
             Some(Step { failure, ..step(view, stage) })
         };
         return undecided.filter_map(end).collect();
@@ -214,12 +214,7 @@ impl PartView<'_> {
 
     /// Decides whether the part returns or stays, now that its turn has failed. Returns `None` if
     /// that depends on whether its own task fails too.
-    fn stage_after_failure(
-        &self,
-        has_failed: bool,
-        is_superseded: bool,
-        now: u64,
-    ) -> Option<TurnStage> {
+    fn stage_after_failure(&self, has_failed: bool, now: u64) -> Option<TurnStage> {
         let part = &self.order.part;
         let is_former_gone = part.replaces.is_some() && self.former.is_none();
         if is_former_gone || self.new.may_be_importing() {
@@ -235,7 +230,10 @@ impl PartView<'_> {
             WayBack::IfItFails if has_failed || (self.is_given_up(now) && !self.works()) => {
                 Some(TurnStage::Returned)
             }
-            WayBack::IfItFails => (self.works() || is_superseded).then_some(TurnStage::Stayed),
+            // Only a newer version of its own can repair a task that stays without having worked.
+            WayBack::IfItFails => {
+                (self.works() || self.order.is_superseded).then_some(TurnStage::Stayed)
+            }
         }
     }
 
