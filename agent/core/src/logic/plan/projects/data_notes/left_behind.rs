@@ -156,10 +156,11 @@ impl<'a> DataNotes<'a> {
         sources
     }
 
-    /// Whether a predecessor has another source at the path of `mount`, and none has that of `mount`
-    /// there.
+    /// Whether a predecessor writes to another source at the path of `mount`, and none writes to that of
+    /// `mount` there.
     fn replaces_earlier_source(&self, mount: &'a Mount) -> bool {
-        let at_path = self.mounts_of_predecessors().filter(|old| old.path == mount.path);
+        let at_path =
+            self.mounts_of_predecessors().filter(|old| old.path == mount.path && !old.read_only);
         let sources = Vec::from_iter(at_path.map(|old| self.current_source(old)));
         !sources.is_empty()
             && !sources.contains(&self.current_source(mount))
