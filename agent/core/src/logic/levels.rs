@@ -301,4 +301,4 @@ pub(crate) const SECRETS_IN_ALL_FIELDS: u32 = 14;
 pub const DEVICES: u32 = 14;
 /// A device gets a whole update in one turn, and judges it. The state records each device's versions,
 /// with the values of their secrets.
-pub const TURNS: u32 = 15;
+pub(crate) const TURNS: u32 = 15;

@@ -1,10 +1,6 @@
 //! What a node reports about one of its tasks.
 
-use super::{
-    health::Baseline,
-    task::turn::{StalledDownload, TurnReport},
-    task_note::TaskNote,
-};
+use super::{health::Baseline, task_note::TaskNote};
 use crate::{
     base::{codec, exit::ProcessExit, ids::TaskNumber, limits::EVENT_TEXT_BYTES_MAX},
     network::table::NetworkAttachment,
@@ -239,4 +235,64 @@ impl TaskState {
     pub fn ended(self) -> bool {
         matches!(self, TaskState::Exited | TaskState::Failed)
     }
+}
+
+/// How far a task's part in a turn (`task::turn`) has got on its device.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct TurnReport {
+    #[n(0)]
+    pub stage: TurnStage,
+    /// Why this task has failed the turn, if it has.
+    #[n(1)]
+    pub failure: Option<String>,
+    /// The device has lost its power or its contact with the leader during the turn.
+    #[n(2)]
+    pub is_disturbed: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
+pub enum TurnStage {
+    /// The former task runs. The new one waits for the turn's images, or for a dependency.
+    #[default]
+    #[n(0)]
+    Waiting,
+    /// The new task is meant to run.
+    #[n(1)]
+    Trying,
+    /// The new task has been ready, so the former one is not needed.
+    #[n(2)]
+    Ready,
+    /// The whole turn has worked. A crash loop still fails it for `DEVICE_WAY_BACK_MS`.
+    #[n(3)]
+    Worked,
+    /// That time is over.
+    #[n(4)]
+    Settled,
+    /// The turn has failed, and the former task runs again.
+    #[n(5)]
+    Returned,
+    /// The turn has failed, but the new task stays.
+    #[n(6)]
+    Stayed,
+}
+
+impl TurnStage {
+    pub fn has_failed(self) -> bool {
+        matches!(self, TurnStage::Returned | TurnStage::Stayed)
+    }
+
+    pub fn has_worked(self) -> bool {
+        matches!(self, TurnStage::Worked | TurnStage::Settled)
+    }
+}
+
+/// A download that has made no progress for `update.deadline`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct StalledDownload {
+    /// The version of the service that needs the image.
+    #[n(0)]
+    pub version: u64,
+    #[n(1)]
+    pub why: String,
 }

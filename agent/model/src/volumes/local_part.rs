@@ -1,9 +1,6 @@
 //! A file or folder beside cluster.js as a part of a volume.
 
-use crate::{
-    base::{codec, digest::Digest},
-    services::task::WithheldFiles,
-};
+use crate::base::{codec, digest::Digest};
 use alloc::{collections::BTreeSet, string::String};
 use minicbor::{Decode, Encode};
 
@@ -152,9 +149,8 @@ impl OverwriteConsent {
         (!own.is_empty()).then_some(OverwriteConsent { on_devices: Some(own), ..*self })
     }
 
-    /// Whether this result of `for_node` lets the node replace `files`.
-    pub fn covers(&self, files: &WithheldFiles) -> bool {
-        let fingerprint = files.fingerprint();
+    /// Whether this result of `for_node` lets the node replace the files with this `fingerprint`.
+    pub fn covers(&self, fingerprint: u64) -> bool {
         self.on_devices.as_ref().is_none_or(|all| all.iter().any(|it| it.files == fingerprint))
     }
 }
@@ -162,6 +158,7 @@ impl OverwriteConsent {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::services::task::WithheldFiles;
     use alloc::vec::Vec;
 
     fn files(names: &[&str]) -> WithheldFiles {
@@ -170,7 +167,7 @@ mod tests {
     }
 
     fn allows(consent: &OverwriteConsent, device: Option<&str>, names: &[&str]) -> bool {
-        consent.for_node(device).is_some_and(|consent| consent.covers(&files(names)))
+        consent.for_node(device).is_some_and(|consent| consent.covers(files(names).fingerprint()))
     }
 
     #[test]

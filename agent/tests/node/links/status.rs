@@ -68,6 +68,10 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
             stop_timeout_ms: None,
             started_ms: None,
             secrets_fingerprint: None,
+            turn: None,
+            has_passed_turn: None,
+            down_since_ms: None,
+            restart_cause: None,
         }
     };
     let specs = [(1, ServiceSpec::default().into())].into();
@@ -115,6 +119,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         last_node: None,
         former_nodes: None,
         ports_in_use: None,
+        on_devices: None,
     };
     let tasks = places.iter().enumerate().map(task).collect();
     StatusView {

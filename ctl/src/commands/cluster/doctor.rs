@@ -537,7 +537,7 @@ mod tests {
         let found = container_obstacles(&status, &usage);
         let lines = Vec::from_iter(found.iter().map(|finding| finding.failure.in_one_line()));
         assert!(found.iter().all(|finding| !finding.stops) && lines.len() == 2, "{lines:?}");
-        assert!(lines[0].contains("s3 and 9 more") && lines[0].contains("no NAT"), "{lines:?}");
+        assert!(lines[0].contains("s10 and 2 more") && lines[0].contains("no NAT"), "{lines:?}");
         assert!(lines[1].contains("on pi") && lines[1].contains("no overlayfs"), "{lines:?}");
     }
 

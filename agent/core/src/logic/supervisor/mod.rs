@@ -7,10 +7,7 @@
 
 mod dependencies;
 mod events;
-mod stability;
 mod turns;
-
-pub(super) use self::{stability::Stability, turns::Role};
 
 use self::{dependencies::must_wait, turns::Turns};
 use super::{

@@ -207,10 +207,12 @@ impl User<'_> {
         if self.token.contains(BROKEN) {
             self.set_token(false);
         }
-        // Nobody knows of a broken sensor on a device that has no reader yet.
-        if let Some(host) = self.world.shops.broken_sensor
-            && !self.world.shops.last_started.contains_key(&(host, READER.into()))
-        {
+        // Nobody knows of a broken sensor on a device that has no reader.
+        let has_reader = |host: usize| {
+            let node = self.world.machines[host].identity.node;
+            self.state().tasks_of(READER).any(|task| task.node == node && task.should_run)
+        };
+        if let Some(host) = self.world.shops.broken_sensor.filter(|host| !has_reader(*host)) {
             self.world.shops.disturbed.insert(host);
         }
         self.file = self.edited(changed);

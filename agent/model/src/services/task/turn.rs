@@ -8,6 +8,8 @@ use crate::base::ids::TaskNumber;
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
+pub use crate::services::task_report::{StalledDownload, TurnReport, TurnStage};
+
 /// What the leader has decided about one new task of a turn.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TurnPart {
@@ -66,66 +68,6 @@ pub struct TurnOrder {
     /// What the device has reported last. It goes on from there if it has lost its stored orders.
     #[n(5)]
     pub reported: TurnReport,
-}
-
-/// How far a part has got on its device.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct TurnReport {
-    #[n(0)]
-    pub stage: TurnStage,
-    /// Why this task has failed the turn, if it has.
-    #[n(1)]
-    pub failure: Option<String>,
-    /// The device has lost its power or its contact with the leader during the turn.
-    #[n(2)]
-    pub is_disturbed: bool,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-#[cbor(index_only)]
-pub enum TurnStage {
-    /// The former task runs. The new one waits for the turn's images, or for a dependency.
-    #[default]
-    #[n(0)]
-    Waiting,
-    /// The new task is meant to run.
-    #[n(1)]
-    Trying,
-    /// The new task has been ready, so the former one is not needed.
-    #[n(2)]
-    Ready,
-    /// The whole turn has worked. A crash loop still fails it for `DEVICE_WAY_BACK_MS`.
-    #[n(3)]
-    Worked,
-    /// That time is over.
-    #[n(4)]
-    Settled,
-    /// The turn has failed, and the former task runs again.
-    #[n(5)]
-    Returned,
-    /// The turn has failed, but the new task stays.
-    #[n(6)]
-    Stayed,
-}
-
-impl TurnStage {
-    pub fn has_failed(self) -> bool {
-        matches!(self, TurnStage::Returned | TurnStage::Stayed)
-    }
-
-    pub fn has_worked(self) -> bool {
-        matches!(self, TurnStage::Worked | TurnStage::Settled)
-    }
-}
-
-/// A download that has made no progress for `update.deadline`.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct StalledDownload {
-    /// The version of the service that needs the image.
-    #[n(0)]
-    pub version: u64,
-    #[n(1)]
-    pub why: String,
 }
 
 /// What a device stores about a part, so that it can go on after a power cut.

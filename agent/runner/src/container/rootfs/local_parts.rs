@@ -316,7 +316,8 @@ impl OpenPart<'_> {
         // An interrupted delivery of these files has settled some of the conflicts already.
         let is_resumed = || fs::read(&notes.in_progress).is_ok_and(|it| it == codec::encode(&new));
         let report = self.conflict_report(&conflicts, None);
-        let is_covered = self.part.overwrite.as_ref().is_some_and(|it| it.covers(&report));
+        let is_covered =
+            self.part.overwrite.as_ref().is_some_and(|it| it.covers(report.fingerprint()));
         let may_overwrite =
             !is_restart && notes.has_unused_consent() && (is_covered || is_resumed());
         if !conflicts.is_empty() && !may_overwrite {

@@ -15,7 +15,7 @@ pub(super) fn problems(state: &State) -> Vec<Problem> {
         problems.extend(wanted.filter_map(|task| task_problem(state, device, task)));
 
         if state.is_too_old_for_turns(device)
-            && !state.differences(device).is_empty()
+            && !state.differences_on(device).is_empty()
             && let Some(why) = state.obstacle_to_upgrade(device)
         {
             problems.push(Problem::DeviceTooOld { node: device.name.clone(), why });

@@ -65,7 +65,7 @@ impl State {
     }
 
     /// Returns the differences of `device` by project, without the projects whose turn is open.
-    pub(crate) fn differences<'a>(
+    pub(crate) fn differences_on<'a>(
         &'a self,
         device: &NodeRecord,
     ) -> BTreeMap<ProjectName, Vec<Difference<'a>>> {
@@ -150,7 +150,7 @@ impl State {
         let project = ProjectName::from_full_name(&service.name);
         let has_turn = || {
             self.has_open_turn(device.id, &project)
-                || self.differences(device).contains_key(&project)
+                || self.differences_on(device).contains_key(&project)
         };
         self.resumes_in_turn(service, device) || (self.is_new_on(service, device) && has_turn())
     }
@@ -194,7 +194,7 @@ impl State {
         };
         let others =
             self.tasks.on(node).filter(is_outside_turns).filter_map(|it| self.next_image(it));
-        let differences = self.differences(device);
+        let differences = self.differences_on(device);
         differences.values().flat_map(|it| self.downloads(node, it)).chain(others).collect()
     }
 }

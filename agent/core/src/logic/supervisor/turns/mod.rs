@@ -8,8 +8,6 @@ mod links;
 mod roles;
 mod verdict;
 
-pub(in crate::logic) use roles::Role;
-
 use super::TaskSupervisor;
 use crate::logic::task::SupervisedTask;
 use disco_model::services::task::{

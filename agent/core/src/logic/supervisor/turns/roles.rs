@@ -1,28 +1,9 @@
 //! Translates the stages of a device's turns into what each task may do.
 
 use super::super::TaskSupervisor;
-use crate::logic::task::SupervisedTask;
-use disco_model::services::task::{TaskNumber, turn::TurnStage};
+use crate::logic::task::{Role, SupervisedTask};
+use disco_model::services::task::turn::TurnStage;
 use std::collections::BTreeMap;
-
-/// What the turns demand of a task, beyond its order.
-#[derive(Clone, Copy, Default)]
-pub(in crate::logic) struct Role {
-    /// The task must stop, but stay able to start again.
-    pub is_held: bool,
-    /// The task may fetch its image, but must not start.
-    pub must_wait: bool,
-    /// The other task of its part is meant to run in its place.
-    pub is_inactive: bool,
-    /// For a former task that is held: the new one.
-    pub replaced_by: Option<TaskNumber>,
-    /// The new task serves already, so this one has time to finish its connections.
-    pub drains: bool,
-    /// For a former task that returns: the new task that has taken its files.
-    pub takes_files_from: Option<TaskNumber>,
-    /// The task whose network it shares, if that has taken the place of the one in its order.
-    pub network_owner: Option<TaskNumber>,
-}
 
 impl TaskSupervisor {
     /// Gives each task its `Role`.

@@ -2,7 +2,7 @@
 //!
 //! A job that has failed must not repeat its work, but a server or a worker must come back. The
 //! state knows a service's options, its dependents and its past. It tells a node through the task's
-//! order, and the node adds what it sees of the running task (`logic/task.rs`).
+//! order, and the node adds what it sees of the running task (`logic/task/`).
 
 use crate::logic::state::State;
 use disco_model::services::{

@@ -95,23 +95,26 @@ pub(super) fn plan<'a>(
 impl<'a> Planner<'a, '_> {
     fn begin_turns(&mut self, mut turns: Vec<Turn<'a>>, capacity: &FreeCapacity<'a>) {
         // A device whose task is down cannot prove a version, so it does not go before a healthy one.
+        // Nor does one whose task is starting, which may turn out to be down.
         let healthy =
-            turns.iter().filter(|turn| !turn.is_down() && !turn.is_stalled(self.input.state));
+            turns.iter().filter(|turn| turn.is_healthy() && !turn.is_stalled(self.input.state));
         let with_healthy =
             BTreeSet::from_iter(healthy.flat_map(|it| &it.differences).map(|it| &it.service.name));
         turns.retain(|turn| {
             let awaits_healthy =
                 |it: &Difference| self.is_first(it) && with_healthy.contains(&it.service.name);
-            let must_wait =
-                !turn.is_restart && turn.is_down() && turn.differences.iter().any(awaits_healthy);
+            // A device that already has the slot would keep the healthy one from going.
+            let must_wait = !turn.is_restart
+                && !turn.is_healthy()
+                && !self.has_slots(turn)
+                && turn.differences.iter().any(awaits_healthy);
             !must_wait && turn.has_images(self.input.state)
         });
         // Each version has another order, so that one broken device cannot fail them all.
         turns.sort_by_cached_key(|turn| {
-            let is_starting = turn.formers().any(|task| !task.is_up());
             (
                 !self.has_slots(turn),
-                is_starting,
+                !turn.is_healthy(),
                 shuffled(turn.device.id, turn.differences[0].version),
             )
         });

@@ -40,7 +40,7 @@ pub(super) fn next_turn<'a>(
 ) -> Vec<Turn<'a>> {
     let state = input.state;
     let mut turns = BTreeMap::new();
-    for (project, differences) in state.differences(device) {
+    for (project, differences) in state.differences_on(device) {
         let (differences, _) = select(state, fleets, device, differences);
         let turn = Turn { device, differences, is_restart: false };
         let is_stopping = |it: &Difference| {
@@ -160,7 +160,7 @@ pub(in crate::logic::plan::services) fn holder_of<'a>(
     };
     let (project, mut holder) = (ProjectName::from_full_name(&service.name), None);
     for device in state.devices().filter(|it| state.takes_tasks(it) && !is_done(it)) {
-        let differences = state.differences(device).remove(&project).unwrap_or_default();
+        let differences = state.differences_on(device).remove(&project).unwrap_or_default();
         let has_service = |differences: &[Difference]| {
             differences.iter().any(|it| it.service.name == service.name)
         };
@@ -180,8 +180,8 @@ impl<'a> Turn<'a> {
         self.differences.iter().filter_map(|difference| difference.former)
     }
 
-    pub(super) fn is_down(&self) -> bool {
-        self.formers().any(|task| task.down_since_ms.is_some())
+    pub(super) fn is_healthy(&self) -> bool {
+        self.formers().all(|task| task.is_up() && task.down_since_ms.is_none())
     }
 
     pub(super) fn is_stalled(&self, state: &State) -> bool {

@@ -4,11 +4,16 @@
 //! A task is *held* while it is stopped only temporarily, for example because too few nodes are
 //! alive. It is *asleep* while it is stopped for being idle, until the next connection arrives.
 
+mod download;
+mod role;
+mod stability;
+
+pub(super) use self::{download::Download, role::Role};
+
+use self::stability::Stability;
 use super::{
     health::TaskHealth,
-    next_images::Download,
     run_retries::{RunAttempts, is_before_next_run},
-    supervisor::{Role, Stability},
     task_note::DetailedNote,
 };
 use disco_model::{

@@ -3,10 +3,8 @@
 //!
 //! The device judges this itself, because its reports may not reach the leader for weeks.
 
-use crate::logic::{
-    state::TRIES,
-    task::{STEADY_AFTER_MS, SupervisedTask, TaskPhase, required_uptime_ms},
-};
+use super::{STEADY_AFTER_MS, SupervisedTask, TaskPhase, required_uptime_ms};
+use crate::logic::state::TRIES;
 use disco_model::services::task_note::TaskNote;
 
 #[derive(Clone, Default)]
@@ -36,7 +34,7 @@ impl Stability {
     }
 
     /// Makes a new task count as down, like the `former` one, until it is stable.
-    pub(super) fn inherit(&mut self, former: &Stability) {
+    pub(in crate::logic) fn inherit(&mut self, former: &Stability) {
         self.down.clone_from(&former.down);
         self.required_uptime_ms = former.required_uptime_ms;
     }
@@ -49,7 +47,7 @@ impl Stability {
 
 impl SupervisedTask {
     /// Updates the task's `stability` from its phase.
-    pub(super) fn watch_stability(&mut self, now: u64) {
+    pub(in crate::logic) fn watch_stability(&mut self, now: u64) {
         if let TaskPhase::Up { since, ready: true } = self.phase {
             self.stability.steady_since.get_or_insert(since);
         }
@@ -78,12 +76,12 @@ impl SupervisedTask {
     }
 
     /// Returns when `watch_stability` must look again, even without an event.
-    pub(super) fn stability_changes_at(&self) -> Option<u64> {
+    pub(in crate::logic) fn stability_changes_at(&self) -> Option<u64> {
         let late_at = if self.stability.down.is_none() { self.late_at() } else { None };
         self.stability.recovers_at().into_iter().chain(late_at).min()
     }
 
-    pub(super) fn is_crash_looping(&self) -> bool {
+    pub(in crate::logic) fn is_crash_looping(&self) -> bool {
         self.stability.crashes_in_a_row >= TRIES || self.phase == TaskPhase::Ended { failed: true }
     }
 
