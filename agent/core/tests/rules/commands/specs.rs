@@ -236,6 +236,9 @@ pub fn spec_of_level_15() -> ServiceSpec {
         if let MountSource::Local(files) = &mut mount.source {
             let on_devices = Some([DeviceConflict::new("shop12", 3)].into());
             files.overwrite = Some(OverwriteConsent { id: 1, newest_volume: 2, on_devices });
+            if let Some(location) = &mut files.location_in_volume {
+                location.overwrite.clone_from(&files.overwrite);
+            }
         }
     }
     spec
