@@ -336,7 +336,13 @@ fn a_stopped_service_tries_a_new_version_on_one_device_but_starts_its_own_on_all
         let mut next = page(program);
         next.update.rollback = false;
         cluster.set("web", next);
-        settle(&mut cluster);
+        for _ in 0..20 {
+            for task in Vec::from_iter(cluster.state.tasks.values().cloned()) {
+                let state = if task.should_run { TaskState::Held } else { TaskState::Exited };
+                cluster.report_change(task.number, |it| (it.state, it.pid) = (state, 0));
+            }
+            cluster.plan();
+        }
         change(&mut cluster, ProjectChange::ServicesStart);
         play(&mut cluster, |_| Behaviour::Hangs);
         let placed = cluster.state.tasks_of("web").filter(|task| task.should_run);
