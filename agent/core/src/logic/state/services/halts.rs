@@ -198,6 +198,12 @@ impl State {
     fn resume_as_declared(&mut self, name: &str) {
         let Some(service) = self.services.get_mut(name) else { return };
         service.resumed_version = Some(service.version);
+        // The turns in which devices have only exchanged held tasks have proven nothing.
+        for (node, late) in service.late_update.iter_mut().flat_map(|late| &mut late.nodes) {
+            if service.on_devices.as_ref().is_some_and(|versions| versions.contains_key(node)) {
+                late.turn_ms = None;
+            }
+        }
         let service = &self.services[name];
         // A device starts a version that it has not had yet in a turn.
         let is_untried = |task: &TaskRecord| {
